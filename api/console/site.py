@@ -371,7 +371,7 @@ class Console:
         return ApiClient(request.app, self._guard, request.scope, credentials, self._now_ms(), seen)
 
     def _viewer(self, request: Request) -> Viewer:
-        return identify_viewer(self._guard.authorizer.authenticator, request)
+        return identify_viewer(self._guard.authorizer, request)
 
     def _file(self, name: str) -> Response:
         if name not in self._files:

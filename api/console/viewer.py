@@ -4,8 +4,9 @@ Login with an identity provider is left to a proxy such as oauth2-proxy, which p
 ``Authorization``. That header may instead hold credentials that only the proxy understands. The console then falls back
 to the cookie, the client certificate or the address.
 
-For a JWT of a known issuer, there is no fallback to the certificate or the address. Behind a proxy, both belong to the
-proxy, so a viewer whose token was deleted would get the proxy's permissions.
+Behind a proxy, the certificate and the address belong to the proxy, so a viewer whose token or issuer was deleted would
+get the proxy's permissions. Under ``enforce``, there is therefore no such fallback for any JWT or token secret. In the
+other modes, there is none for a JWT of a known issuer.
 """
 
 from __future__ import annotations
@@ -17,9 +18,10 @@ from starlette.requests import Request
 from artemis.api.http.auth import credentials_of
 from artemis.api.http.responses import Headers
 from artemis.api.server.header_cache import TOKEN_HEADERS
-from artemis.api.service.access.authenticator import Authenticator
+from artemis.api.service.access.auth import PREFIX, Authorizer
+from artemis.api.service.access.authenticator import secrets_in
 from artemis.api.service.access.guard import DENIALS
-from artemis.api.service.access.jwts import JwtExpired
+from artemis.api.service.access.jwts import JwtExpired, is_jwt
 from artemis.api.service.access.principal import NO_PERMISSION, ClientCredentials, Principal
 
 COOKIE: Final = "artemis-token"
@@ -59,7 +61,7 @@ def bearer_header(secret: str) -> tuple[bytes, bytes]:
     return b"authorization", b"Bearer " + secret.encode()
 
 
-def identify_viewer(authenticator: Authenticator, request: Request) -> Viewer:
+def identify_viewer(authorizer: Authorizer, request: Request) -> Viewer:
     """Choose the credentials of a request. This refuses nothing: the API does that."""
 
     def credentials_in(headers: Headers) -> ClientCredentials:
@@ -67,7 +69,7 @@ def identify_viewer(authenticator: Authenticator, request: Request) -> Viewer:
 
     def viewer_with(headers: Headers) -> Viewer:
         try:
-            return Viewer(headers, authenticator.authenticate(credentials_in(headers)))
+            return Viewer(headers, authorizer.authenticator.authenticate(credentials_in(headers)))
         except DENIALS as denial:
             return Viewer(headers, None, isinstance(denial, JwtExpired))
 
@@ -78,10 +80,17 @@ def identify_viewer(authenticator: Authenticator, request: Request) -> Viewer:
             return viewer._replace(has_expired_jwt=bool(forwarded) and viewer_with(forwarded).has_expired_jwt)
         return viewer
     viewer = viewer_with(forwarded)
-    if viewer.tokens or not forwarded or authenticator.has_known_issuer(credentials_in(forwarded)):
+    if viewer.tokens or not forwarded or _forbids_fallback(authorizer, credentials_in(forwarded)):
         return viewer
     without = viewer_with([])
     is_admitted = without.tokens or (without.principal is not None and without.principal.rank != NO_PERMISSION)
     is_password = all(value.lower().startswith(b"basic ") for _, value in forwarded)
     # If the fallback does not apply, keep the forwarded headers, so that the login page can say why they were refused.
     return without if is_admitted or is_password else viewer
+
+
+def _forbids_fallback(authorizer: Authorizer, forwarded: ClientCredentials) -> bool:
+    """Whether forwarded credentials decide who the viewer is, even if they are refused."""
+    if authorizer.mode != "enforce":
+        return authorizer.authenticator.has_known_issuer(forwarded)
+    return any(is_jwt(text) or text.startswith(PREFIX.encode()) for text in secrets_in(forwarded))

@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 from artemis.api.config.settings import AccessSettings
 from tests.support.access import STRANGER
 from tests.support.console import Elements
-from tests.support.identity import Company
+from tests.support.identity import Company, jwk
 
 SERVICES = ("shop-cart", "pay-ledger")
 NETWORKS = st.sampled_from([(), ("192.0.2.0/24",), ("10.0.0.0/8",)])
-LOSSES = ("token narrowed", "token deleted", "group left", "JWT expired", "key withdrawn")
+LOSSES = ("token narrowed", "token deleted", "group left", "JWT expired", "key withdrawn", "issuer removed")
 PRESENTATIONS = {
     "bearer": lambda jwt: {"authorization": f"Bearer {jwt}"},
     "consul": lambda jwt: {"x-consul-token": jwt},
@@ -64,7 +64,7 @@ def test_console_and_api_agree_and_no_loss_of_a_permission_shows_more(
     seen = visible(site, PRESENTATIONS[presentation](site.jwt()))
     assert seen == set(SERVICES)
     for number, loss in enumerate(losses):
-        if loss == "token narrowed" and has_token:
+        if loss == "token narrowed" and has_token and "issuer removed" not in losses[:number]:
             site.grant("contractors", read_services=["shop-"])
         elif loss == "token deleted":
             has_token = not site.admin("tokens/delete", {"id": "contractors"}).is_success
@@ -74,9 +74,12 @@ def test_console_and_api_agree_and_no_loss_of_a_permission_shows_more(
             claims["exp"] = site.now_ms // 1000
         elif loss == "key withdrawn":
             key = "k0"
+        elif loss == "issuer removed":
+            site.admin("issuers/remove", {"name": "corp"})
         before, seen = seen, visible(site, PRESENTATIONS[presentation](site.jwt(key, **claims)))
         assert seen <= before
         assert seen == ({"shop-cart"} if (number, loss) == (0, "token narrowed") else set())
+    site.add_issuer(jwks={"keys": [jwk("k1")]})  # the site is shared
 
 
 def test_the_holder_of_an_unmatched_jwt_sees_the_claims_that_a_token_can_require():
@@ -118,3 +121,12 @@ def test_an_expired_jwt_from_oauth2_proxy_leads_to_its_login_once(site, method, 
     if status == 303:
         assert response.headers["location"] == "/oauth2/start?rd=%2Fui%2Fservice%3Fid%3Da%2526b"
         assert site.call(site.jwt("k2"), path, **headers).status_code == 401
+
+
+@pytest.mark.parametrize("mode", ["enforce", "warn"])
+def test_under_enforce_only_credentials_of_the_proxy_fall_back_to_its_address(mode):
+    site = Company()
+    site.app.state.deps.layer.authorizer.use(AccessSettings(mode=mode, anonymous_read=("192.0.2.0/24",)))
+    for refused in site.jwt(iss="urn:unknown"), "artemis_deleted":
+        assert site.call(refused, "/ui/services").status_code == (401 if mode == "enforce" else 200)
+    assert site.call("session-of-the-proxy", "/ui/services").status_code == 200

@@ -151,8 +151,7 @@ class Authenticator:
         Such a JWT determines the caller's permissions even if it is invalid.
         """
         self.version()
-        texts = [_bare(each) for each in (credentials.secret, credentials.other_secret) if each is not None]
-        return any(is_jwt(text) and self._jwts.knows_issuer(text) for text in texts)
+        return any(is_jwt(text) and self._jwts.knows_issuer(text) for text in secrets_in(credentials))
 
     def unmatched_claims(self, principal: Principal) -> list[tuple[str, str]]:
         """If the caller's JWT is valid but matches no token, the claims that a token could require."""
@@ -385,6 +384,11 @@ class Authenticator:
         finally:
             self.used.difference_update(used)
             self._recording = None
+
+
+def secrets_in(credentials: ClientCredentials) -> list[bytes]:
+    """The secrets and JWTs that a caller presents, valid or not."""
+    return [_bare(each) for each in (credentials.secret, credentials.other_secret) if each is not None]
 
 
 def _bare(secret: bytes) -> bytes:
