@@ -245,7 +245,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "service {{ or $labels.exported_service $labels.service }} has lost all its instances; see artemis history, or end this with artemis dismiss"
+          summary: "service {{ or $labels.exported_service $labels.service `(see artemis lost)` }} has lost all its instances; see artemis history, or end this with artemis dismiss"
           runbook_url: docs/troubleshooting.md#a-service-is-lost
       - alert: ArtemisLossesDropped
         expr: max by (job, cluster) (artemis_finding{code=~"losses-dropped|more-services-lost"})

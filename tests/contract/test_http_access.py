@@ -9,7 +9,9 @@ import pytest
 from artemis.api.config.addresses import Address, IpNetwork
 from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.http.routing import SocketRoute, walk
+from artemis.api.protocols.common.deployment import Deployment
 from artemis.api.service.access import auth, authenticator
+from artemis.api.service.reports.health import HealthFinding
 from artemis.auth.tokens import PERMISSIONS, PREFIX_PERMISSIONS, Permission
 from tests.support.access import LAN, REGISTER, SERVICES, STRANGER, WRITES, Site, bearer
 from tests.support.http import camel_instance, snake_instance
@@ -235,3 +237,19 @@ def test_the_port_for_probes_has_nothing_else_and_needs_no_right() -> None:
         answer = site.ask(path, method="GET")
         assert answer.status_code == 404
         assert "this port has /health, /livez, /metrics, /readyz only" in answer.text
+
+
+@pytest.mark.parametrize("mode", ["enforce", "warn"])
+def test_under_enforce_the_port_for_probes_names_no_service(mode, monkeypatch) -> None:
+    site = Site(mode, http=HttpSettings(probe_listen=Address("127.0.0.1:81")))
+    admin = bearer(site.token("admin"))
+    assert site.ask("/api/registry/register", {"instances": [snake_instance("payroll", "a")]}, **admin).is_success
+    lost = [HealthFinding("service-lost", "error", "lost", service=name) for name in ("payroll", "payments")]
+    monkeypatch.setattr(Deployment, "collect_job_findings", lambda _: lost)
+    assert site.ask("/metrics", method="GET", **admin).text.count('service="pay') == 3
+
+    site.url = "http://node.test:81"
+    metrics = site.ask("/metrics", method="GET").text
+    assert ("pay" in metrics) == (mode == "warn")
+    assert metrics.count('code="service-lost",member="",service="",severity="error"} 1') == (mode == "enforce")
+    assert "pay" not in site.ask("/readyz?verbose", method="GET").text

@@ -60,11 +60,15 @@ def operation_routes(
         has_xds = any(child.name == "xds" for child in deployment.children)
         return PlainTextResponse(text, 200 if ready else 503, {XDS_HEADER: "on" if has_xds else "off"})
 
-    async def metrics(_request: Request) -> Response:
+    async def metrics(request: Request) -> Response:
         try:
             collector = await scrape()
         except Unavailable as exc:
             return PlainTextResponse(exc.message, 503)
+        probe_listen = deps.settings.probe_listen
+        is_probe_port = probe_listen is not None and request.scope["server"][1] == probe_listen.port
+        if is_probe_port and deps.layer.authorizer.mode == "enforce":
+            collector = _WithoutServiceNames(collector)
         return Response(await render_metrics(collector), headers={"content-type": CONTENT_TYPE_LATEST})
 
     return [
@@ -92,6 +96,27 @@ async def render_metrics(registry: Collector) -> bytes:
         pieces.append(piece)
         await asyncio.sleep(0)
     return b"".join(pieces)
+
+
+class _WithoutServiceNames(Collector):
+    """The metrics for callers who may not read services.
+
+    Findings keep their series with an empty ``service``, so that their alerts fire. Other series of services are
+    omitted.
+    """
+
+    def __init__(self, metrics: Collector) -> None:
+        self._metrics = metrics
+
+    def collect(self) -> Iterator[Metric]:
+        for family in self._metrics.collect():
+            if family.name == "artemis_finding":
+                blanked = [each._replace(labels={**each.labels, "service": ""}) for each in family.samples]
+                # Findings that differed only in their service are now the same series.
+                family.samples = list({tuple(each.labels.values()): each for each in blanked}.values())
+            elif family.samples and "service" in family.samples[0].labels:
+                family.samples = []
+            yield family
 
 
 class _BatchedCollector(Collector):
