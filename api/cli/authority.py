@@ -68,18 +68,25 @@ class CertificateAuthority:
         builder = builder.add_extension(signer, critical=False)
         return _pem(builder.sign(self._key, hashes.SHA256()), key)
 
-    def revoke(self, certificate: bytes, previous_crl: bytes | None) -> bytes:
-        """Return a revocation list with ``certificate`` added to ``previous_crl``. All are PEM. Raises
-        ``ValueError``."""
-        revoked = x509.load_pem_x509_certificate(certificate)
-        if revoked.issuer != self._certificate.subject:
+    def revoke(self, certificate: bytes, previous_crl: bytes | None, earlier: bytes = b"") -> bytes:
+        """Return ``previous_crl`` with ``certificate`` and the ``earlier`` certificates of this CA added.
+
+        All are PEM. Raises ``ValueError``.
+        """
+        revoked = [x509.load_pem_x509_certificate(certificate)]
+        if revoked[0].issuer != self._certificate.subject:
             raise ValueError("the certificate was signed by another CA")
+        if earlier:
+            revoked += [each for each in x509.load_pem_x509_certificates(earlier) if each.issuer == revoked[0].issuer]
         now = datetime.datetime.now(datetime.UTC)
+        entries = {each.serial_number: each for each in x509.load_pem_x509_crl(previous_crl)} if previous_crl else {}
+        for serial in (each.serial_number for each in revoked):
+            entry = x509.RevokedCertificateBuilder().serial_number(serial).revocation_date(now).build()
+            entries.setdefault(serial, entry)
         builder = x509.CertificateRevocationListBuilder().issuer_name(self._certificate.subject)
         builder = builder.last_update(now).next_update(now + datetime.timedelta(days=CA_DAYS))
-        entry = x509.RevokedCertificateBuilder().serial_number(revoked.serial_number).revocation_date(now).build()
-        for each in (*(x509.load_pem_x509_crl(previous_crl) if previous_crl else ()), entry):
-            builder = builder.add_revoked_certificate(each)
+        for entry in entries.values():
+            builder = builder.add_revoked_certificate(entry)
         return builder.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
 

@@ -48,6 +48,9 @@ access = "enforce"
 STAGGER_DAYS = 21
 """Days between the expiries of the members' certificates, so that a forgotten renewal does not cost the quorum."""
 
+REPLACED = "replaced.pem"
+"""The earlier certificates of a name. They stay valid until they expire, so ``revoke`` needs them."""
+
 _DIRECTORY = click.Path(path_type=Path, file_okay=False)
 
 
@@ -157,29 +160,33 @@ def issue(directory: Path, name: str, hosts: tuple[str, ...], days: int) -> None
 @click.argument("directory", type=_DIRECTORY)
 @click.argument("name")
 def revoke(directory: Path, name: str) -> None:
-    """Add the certificate in DIRECTORY/NAME to the revocation list DIRECTORY/crl.pem.
+    """Add the certificate in DIRECTORY/NAME, and those that it has replaced, to the revocation list DIRECTORY/crl.pem.
 
-    Nodes reject it once their setting tls_crl_file points to a copy of the list.
+    Nodes reject them once their setting tls_crl_file points to a copy of the list.
 
     Example: artemis tls revoke cluster orders
     """
     require_extra("server", "tls revoke")
     path = directory / "crl.pem"
     with _load_ca(directory) as authority:
-        earlier = path.read_bytes() if path.exists() else None
-        revoked = authority.revoke((directory / name / "cert.pem").read_bytes(), earlier)
+        certificate = (directory / name / "cert.pem").read_bytes()
+        revoked = authority.revoke(certificate, _read_optional(path), _read_optional(directory / name / REPLACED))
     _write(path, revoked, overwrite=True)
-    text = f"Revoked {directory / name / 'cert.pem'}, but no earlier certificate of {name}."
+    text = f"Revoked {directory / name / 'cert.pem'}, and any earlier certificates in {directory / name / REPLACED}."
     show({"file": str(path)}, [text, f"Copy {path} to each member, for its setting tls_crl_file."])
 
 
 def _issue(directory: Path, name: str, hosts: tuple[str, ...], days: int) -> None:
     if Path(name).name != name or name in ("", ".."):
         raise click.UsageError(f"{name!r}: must be a name for a directory in {directory}, without a slash")
+    target = directory / name
     with _load_ca(directory) as authority:
         issued = authority.issue(name, hosts, days)
         trusted = (directory / "ca.pem").read_bytes()  # may list a second CA during a rotation
-    target = directory / name
+        former = _read_optional(target / "cert.pem")
+        replaced = _read_optional(target / REPLACED) + former
+    if former:
+        _write(target / REPLACED, replaced, overwrite=True)
     _write(target / "ca.pem", trusted, overwrite=True)
     _write(target / "key.pem", issued.key, overwrite=True)
     _write(target / "cert.pem", issued.certificate, overwrite=True)
@@ -198,6 +205,10 @@ def _load_ca(directory: Path) -> Iterator[CertificateAuthority]:
         raise CommandError(f"{exc.filename}: {exc.strerror}; artemis tls creates it", EXIT_USAGE) from exc
     except ValueError as exc:
         raise CommandError(f"{directory}: {exc}", EXIT_USAGE) from exc
+
+
+def _read_optional(path: Path) -> bytes:
+    return path.read_bytes() if path.exists() else b""
 
 
 def _write(path: Path, content: bytes, *, overwrite: bool = False) -> None:
