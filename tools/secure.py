@@ -148,7 +148,7 @@ class Members:
     def new_token(self, prefix: str = SERVICE) -> str:
         """A token for applications."""
         with contextlib.redirect_stdout(io.StringIO()) as said:
-            self.command("n1", "token", "create", "applications", "--right=register", f"--service={prefix}")
+            self.command("n1", "token", "create", "applications", "--right=register", f"--service={prefix}*")
         return said.getvalue().strip()
 
     def begin(self) -> None:

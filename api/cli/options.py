@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import reduce
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -14,6 +14,7 @@ import click
 from click.core import ParameterSource
 
 from artemis.api.repeatable_options import RepeatableOption
+from artemis.api.service.identity.prefixes import looks_like_pattern, parse_prefix
 from artemis.api.service.times import parse_duration_s
 from artemis.text_files import env_file_warning
 
@@ -47,6 +48,22 @@ def not_blank(text: str) -> str:
 def service_prefix(text: str) -> str:
     """Parse the prefix of service ids. Lists print it with a final ``*``, so people also type it that way."""
     return text.removesuffix("*") or text
+
+
+def granted_prefix(text: str, exact_option: str = "") -> str:
+    """Parse a prefix that grants access or ownership. ``exact_option`` is the one that takes a whole name instead."""
+    try:
+        return parse_prefix(text, exact_option)
+    except ValueError as exc:
+        raise click.BadParameter(str(exc)) from None
+
+
+def require_literal(option: str, values: Iterable[str]) -> None:
+    """Refuse values that look like a list or a pattern, because they would be taken literally."""
+    for value in filter(looks_like_pattern, values):
+        raise click.UsageError(
+            f"--{option}: {value!r} is one literal value, not a list or a pattern; use --force if you mean that"
+        )
 
 
 def single_option(*names: str, strict: bool = False, **attributes: Any) -> Callable[[F], F]:

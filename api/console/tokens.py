@@ -25,6 +25,7 @@ from artemis.api.console.forms import (
     require_typed_name,
     required_field,
 )
+from artemis.api.service.identity.prefixes import looks_like_pattern, parse_prefix
 
 PREFIX_FIELDS = ("services", "read_services", "read_keys", "write_keys", "locks")
 
@@ -52,15 +53,15 @@ async def _submit_new(api: ApiClient, form: Form) -> FormResponse:
     api.require_current()
     try:
         request = _token_request(form)
-        # The API would replace a token of the same name, which locks out that token's clients. Ask for confirmation
-        # first: the name may be a typo, or the viewer may have reloaded the result page.
-        if request["id"] in await _all_tokens(api) and form.get("replace") != request["id"]:
-            return FormResponse(HTTPStatus.CONFLICT, PageContent({"taken": request["id"]}))
+        if form.get("replace") == request["id"]:
+            request["force"] = True
         is_own = request["id"] == api.admin_token_id()
         created = (await api.write("tokens/create", request)).content
     except ConsoleError as error:
         if error.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
             raise
+        if error.status == HTTPStatus.CONFLICT and (name := form["name"].strip()) in await _all_tokens(api):
+            return FormResponse(error.status, PageContent({"taken": name}))
         return FormResponse(error.status, PageContent({"problem": error.message}))
     return FormResponse(HTTPStatus.OK, PageContent({"created": created, "is_own": is_own}))
 
@@ -71,16 +72,29 @@ def _token_request(form: Form) -> Row:
     if not re.fullmatch(NAME, name):
         raise ConsoleError(HTTPStatus.BAD_REQUEST, f"The name must have {NAME_RULE}.")
     request: Row = {"id": name, "right": required_field(form, "right"), "certificate": "certificate" in form}
-    for field in PREFIX_FIELDS:
-        # The list shows a prefix with a final *, so people also type it that way. A lone * matches everything.
-        prefixes = [line.strip().removesuffix("*") for line in form.get(field, "").splitlines() if line.strip()]
-        if prefixes and not (field in ("services", "read_services") and "" in prefixes):
-            request[field] = prefixes
-    if exact := [line.strip() for line in form.get("exact_services", "").splitlines() if line.strip()]:
-        request["exact_services"] = exact
+    for field in (*PREFIX_FIELDS, "exact_services"):
+        lines = [line.strip() for line in form.get(field, "").splitlines() if line.strip()]
+        values = [_parse_line(field, line) for line in lines]
+        # For the API, no list of services means all of them.
+        if values and not (field in ("services", "read_services") and "" in values):
+            request[field] = values
     if form.get("days"):
         request["days"] = number_field(form, "days")
     return request
+
+
+def _parse_line(field: str, line: str) -> str:
+    """Return the prefix or service id in one line of a list."""
+    value = line
+    if field in PREFIX_FIELDS:
+        try:
+            value = parse_prefix(line, "the field for whole names" if field == "services" else "")
+        except ValueError as exc:
+            raise ConsoleError(HTTPStatus.BAD_REQUEST, f"{field}: {exc}.") from None
+    if looks_like_pattern(value):
+        advice = "Put each value on its own line. For a literal , or *, use artemis token create --force"
+        raise ConsoleError(HTTPStatus.BAD_REQUEST, f"{field}: {line!r} looks like a list or a pattern. {advice}.")
+    return value
 
 
 async def revoke_token(api: ApiClient, query: Form) -> PageContent:

@@ -22,6 +22,7 @@ import socket
 import ssl
 import sys
 import time
+import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -352,10 +353,15 @@ class Cluster:
     def manage(self, path: str, request: Mapping[str, object]) -> bytes:
         """POST as admin to each of the initial members in turn, until one returns 200. Raises ``ClusterError``."""
         deadline, found = time.monotonic() + READY_S, None
+        headers = {}
+        if path in ("/api/tokens/create", "/api/regions/export"):
+            # Without a request id, a retry after a lost response would be refused, because the name is then in use.
+            headers["x-artemis-request-id"] = uuid.uuid4().hex
         while time.monotonic() < deadline:
             for node in [node for node in self.running() if node in self.founders]:
                 token = (self.data_dir(node) / "admin-token").read_text().strip()
-                found = self._fetch(node, "POST", path, orjson.dumps(request), 3.0, authorization=f"Bearer {token}")
+                headers["authorization"] = f"Bearer {token}"
+                found = self._fetch(node, "POST", path, orjson.dumps(request), 3.0, **headers)
                 if found is not None and found[0] == 200:
                     return found[2]
             time.sleep(POLL_S)

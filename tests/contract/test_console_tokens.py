@@ -14,6 +14,7 @@ from tests.support.console import HOSTILE, Console, Elements, assert_command_exi
 from tests.support.http import ADMIN
 
 HOUR_MS = 3_600_000
+LOCK = HOSTILE.replace("*", "")
 
 
 @pytest.fixture
@@ -37,15 +38,15 @@ def works(console, secret):
 
 def test_a_secret_is_shown_once_and_its_token_works_until_it_is_revoked(console, caplog):
     caplog.set_level(logging.DEBUG)
-    form = {"name": "shop", "right": "operate", "services": "cart*\r\n\r\n Orders ", "read_keys": "*", "days": "30"}
-    response = console.post("new-token", {**form, "locks": HOSTILE})
+    form = {"name": "shop", "right": "operate", "services": "cart*\r\n\r\n Orders* ", "read_keys": "*", "days": "30"}
+    response = console.post("new-token", {**form, "locks": f"{LOCK}*"})
     (secret,) = re.findall(r"artemis_[\w-]+", response.text)
     assert response.headers["cache-control"] == "no-store"
     assert "data-state" not in response.text  # a live update would replace it
     assert works(console, secret)
     page = console.get("tokens")
     assert page.rows("Name", "Permission", "Services", "Keys and locks") == [
-        ("shop", "operate", "cart*, orders*", f"reads *; locks {HOSTILE}*")
+        ("shop", "operate", "cart*, orders*", f"reads *; locks {LOCK}*")
     ]
     assert page.column("Expires (UTC)") != ["never"]
     elsewhere = [caplog.text, str(response.headers), *map(console.source, ("tokens", "new-token", "api/tokens"))]
@@ -79,7 +80,11 @@ def test_whoever_replaces_their_own_token_sees_the_new_secret(console):
         ({"name": HOSTILE}, "The name must have 1 to 64 letters"),
         ({"right": "root"}, "right"),
         ({"right": "none"}, "none requires a prefix"),
-        ({"services": "orders"}, "limited to services"),
+        ({"services": "orders-"}, "limited to services"),
+        ({"right": "register", "services": "pay"}, "write 'pay*'"),
+        ({"read_keys": "a/\nconfig/pay"}, "write 'config/pay*'"),
+        ({"locks": "a/, b/"}, "looks like a list"),
+        ({"right": "register", "exact_services": "pay*"}, "looks like a list or a pattern"),
         ({"days": "0"}, "days"),
         ({"days": "soon"}, "days: must be a number"),
     ],

@@ -90,7 +90,7 @@ def test_a_wait_ends_with_its_token(secured, change):
         wait = asyncio.create_task(app.sending("POST", "locks/acquire", name="l", session=session, wait_ms=20_000))
         await until_async(lambda: wakeups.waiting.total() == 2)
         await secured.admin.sending(
-            "POST", f"tokens/{change}", id="app", **{"right": "read"} if change == "create" else {}
+            "POST", f"tokens/{change}", id="app", **{"right": "read", "force": True} if change == "create" else {}
         )
         return await watch, await wait
 

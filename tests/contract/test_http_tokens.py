@@ -256,4 +256,5 @@ def test_of_concurrent_requests_only_one_creates_or_deletes_a_token(path, body) 
     async def both():
         return await asyncio.gather(*(api.sending("POST", f"/api/tokens/{path}", **sent) for api in (first, second)))
 
-    assert sorted(response.json()["existed"] for response in asyncio.run(both())) == [False, True]
+    results = {(response.status_code, response.json().get("existed")) for response in asyncio.run(both())}
+    assert results == {(200, False), (409, None) if path == "create" else (200, True)}

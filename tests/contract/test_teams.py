@@ -333,30 +333,33 @@ def test_the_list_shows_the_fuller_quota_of_each_column(site):
     assert "no team 'nobody'" in site.run("team show nobody", 1)
 
 
-def test_set_replaces_the_definition_and_says_what_it_drops(site):
+def test_set_drops_a_part_of_the_definition_only_with_force(site):
     assert "services: shop-*, cart; keys: config/shop/*; share: 12.5%" in site.run("team set SHOP --share 12.5%")
-    printed = site.run("team set shop --service 'shop-*'")
-    assert "no longer has the service cart, the keys config/shop/*" in printed
-    assert "no longer has its share of 12.5%" in printed
+    before = site.node.registry.teams.by_name
+    printed = site.run("team set shop --service 'shop-*'", 1)
+    assert "would lose the service 'cart', the keys 'config/shop/*', its share of 12.5%" in printed
+    assert site.node.registry.teams.by_name == before
+    site.run("team set shop --service shop- --service ca* --keys config/ --share none")
+    site.run("team set shop --service 'shop-*' --force")
     assert site.node.registry.teams.by_name == {"shop": model.Team("shop", ("shop-",))}
 
 
 @pytest.mark.parametrize(
     ("arguments", "code", "message"),
     [
-        ("pay --service shop-x", 1, "'shop-' of team 'shop' overlaps 'shop-x' of team 'pay'"),
-        ("pay --service CA", 1, "'ca' of team 'pay' overlaps 'cart' of team 'shop'"),
+        ("pay --service shop-x*", 1, "'shop-' of team 'shop' overlaps 'shop-x' of team 'pay'"),
+        ("pay --service CA*", 1, "'ca' of team 'pay' overlaps 'cart' of team 'shop'"),
         ("pay --exact-service cart", 1, "a service can have only one team"),
         ("pay --keys config/", 1, "a key can have only one team"),
         ("pay --share 10%", 1, "there is no team 'pay'"),
         ("pay", 2, "give --service"),
-        ("pay --service ''", 2, "services[0]: must not be empty"),
+        ("pay --service ''", 2, "must not be empty"),
         ("pay --service '*'", 2, "services[0]: must not be empty"),
-        ("pay --service a,b", 2, "not a pattern or a list"),
+        ("pay --service a,b*", 2, "not a pattern or a list"),
         ("pay --exact-service 'a*'", 2, "not a pattern or a list"),
-        ("pay --keys ' a'", 2, "a space"),
-        ("'a b' --service a", 2, "name: must be"),
-        ("- --service a", 2, "can only have a share"),
+        ("pay --keys ' a/'", 2, "a space"),
+        ("'a b' --service a*", 2, "name: must be"),
+        ("- --service a*", 2, "can only have a share"),
         *((f"shop --share={text}", 2, "share: must be") for text in ("0.1", "101%", "-1%", "nan%", "0.00001%", "")),
     ],
 )
@@ -374,10 +377,10 @@ def test_every_share_is_printed_as_it_can_be_typed():
 def test_teams_and_their_names_are_bounded(site, monkeypatch):
     monkeypatch.setattr(model, "TEAMS_MAX", 2)
     monkeypatch.setattr(model, "NAMES_MAX", 5)
-    assert "delete some first" in site.run("team set a --service a --service b --service d", 1)
-    site.run("team set a --service a")
+    assert "delete some first" in site.run("team set a --service a* --service b* --service d*", 1)
+    site.run("team set a --service a*")
     site.run("team set - --share 1%")
-    assert "delete some first" in site.run("team set b --service b", 1)
+    assert "delete some first" in site.run("team set b --service b*", 1)
 
 
 def test_a_backup_holds_the_teams(site):
@@ -418,7 +421,7 @@ def test_only_an_admin_changes_teams(site):
 )
 def test_a_token_sees_only_the_teams_and_names_that_it_may_read(site, limit, expected):
     register(site, "cart", "a"), register(site, "pay", "a"), register(site, "other", "a")
-    for line in ("pay --service pay --keys pay/", "shop", "-"):
+    for line in ("pay --service pay* --keys pay/", "shop", "-"):
         site.run(f"team set {line} --share 0%")
     use_token(site, **limit)
     site.run("team list --json")
@@ -450,7 +453,7 @@ def test_a_finding_and_a_series_come_at_80_percent(site):
 def test_the_findings_are_bounded_and_the_fullest_come_first(site, monkeypatch):
     monkeypatch.setattr(usage, "WARNED_TEAMS_MAX", 1)
     register(site, "cart", "a", "b"), register(site, "z", "a", "b")
-    site.run("team set z --service z --share 5%")
+    site.run("team set z --service z* --share 5%")
     assert [message[:25] for message in findings(site)] == ["the share of team 'z' (5%", "the shares of 1 more team"]
 
 
@@ -550,8 +553,8 @@ def test_giving_names_back_warns_of_the_unowned_share(site, services, keys, give
         register(site, "other", "a", "b")  # the share is full, but not through this change
     site.run(f"team set - --share {unowned_share}")
     if command == "team set":
-        flags = [f"--service {each}" for each in services] + [f"--keys {each}" for each in keys]
-        printed = site.run(f"team set pay {' '.join(flags)}")
+        flags = [f"--service {each}*" for each in services] + [f"--keys {each}*" for each in keys]
+        printed = site.run(f"team set pay {' '.join(flags)} --force")
     else:
         flag = command.removeprefix("apply")
         printed = apply(site, flag, 1 if flag else 0, teams=[{"name": "pay", "services": services, "keys": keys}])

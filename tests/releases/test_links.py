@@ -48,7 +48,7 @@ def test_a_link_between_versions(comparison, tmp_path, exporter_is_new):
         register("orders", "first", metadata={"city": "Zürich"})
         register("orders", "checked", checks=[{"type": "ttl", "ttl_ms": 600_000, "initial": "passing"}])
         register("stock", "private")
-        first_invitation = command(eu, "region", "export", "us", "--service=orders")
+        first_invitation = command(eu, "region", "export", "us", "--service=orders*")
         file.write_text(first_invitation)
         command(us, "region", "import", file)
         expect("orders@eu", "first", "checked")

@@ -113,10 +113,11 @@ class Company(Site):
         return self.call(self.admin_secret, path, body)
 
     def add_issuer(self, **fields):
-        return self.admin("issuers/add", {"name": "corp", "url": self.issuer_url, "audiences": ["artemis"], **fields})
+        issuer = {"name": "corp", "url": self.issuer_url, "audiences": ["artemis"], "force": True}
+        return self.admin("issuers/add", issuer | fields)
 
     def create(self, name, right="read", **fields):
-        response = self.admin("tokens/create", {"id": name, "right": right, **fields})
+        response = self.admin("tokens/create", {"id": name, "right": right, "force": True, **fields})
         assert response.status_code == 200, response.text
         return response.json().get("token")
 

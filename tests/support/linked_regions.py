@@ -172,7 +172,9 @@ class World:
         return self.regions[name]
 
     def invitation(self, exporter, importer, *prefixes):
-        made = exporter.post("/api/regions/export", {"name": importer.name, "services": prefixes, "all": not prefixes})
+        made = exporter.post(
+            "/api/regions/export", {"name": importer.name, "services": prefixes, "all": not prefixes, "force": True}
+        )
         return {name: made[name] for name in ("region", "urls", "token")}
 
     def link(self, exporter, importer, *prefixes, **fields):

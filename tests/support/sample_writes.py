@@ -191,7 +191,7 @@ OF_HOSTS = [
 
 ADMINISTRATION = [
     post("tokens/create", {"id": "new", "right": "read"}),
-    post("tokens/create", {"id": "ci", "right": "operate"}, note="again"),
+    post("tokens/create", {"id": "ci", "right": "operate", "force": True}, note="again"),
     post("tokens/update", {"id": "ci", "locks": ["ci/"]}),
     post("tokens/rotate", {"id": "ci"}),
     post("tokens/delete", {"id": "ci"}),

@@ -25,4 +25,6 @@ class Secured:
         self.admin = Caller(self.site.app, self.site.token("admin"))
 
     def caller(self, name, right="none", **prefixes):
-        return Caller(self.site.app, self.admin.post("tokens/create", id=name, right=right, **prefixes)["token"])
+        return Caller(
+            self.site.app, self.admin.post("tokens/create", id=name, right=right, force=True, **prefixes)["token"]
+        )

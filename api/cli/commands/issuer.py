@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 import orjson
 
-from artemis.api.cli.api_client import allow_long_requests, read, write
+from artemis.api.cli.api_client import REQUEST_ID, allow_long_requests, read, write, write_guarded
 from artemis.api.cli.option_files import read_option_file
 from artemis.api.cli.options import FILE, CliGroup, not_blank
 from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, show, table, time_of, warn
@@ -53,8 +53,13 @@ def issuer() -> None:
 )
 @click.option("--jwks-url", metavar="URL", help="Fetch the keys here, without discovery.")
 @click.option("--jwks-file", type=FILE, metavar="PATH", help="Fixed public keys, as a JWKS. Nothing is fetched.")
-def add(ca_file: Path | None, bearer_file: Path | None, jwks_file: Path | None, **body: object) -> None:
-    """Add the issuer NAME, or replace it. It is refused unless its keys can be loaded.
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Allow another URL or name claim, or fewer audiences, or take over the tokens of a removed issuer NAME.",
+)
+def add(ca_file: Path | None, bearer_file: Path | None, jwks_file: Path | None, force: bool, **body: object) -> None:
+    """Add the issuer NAME, or replace its keys and their source. It is refused unless its keys can be loaded.
 
     Example: artemis issuer add corp --url https://login.example --audience artemis --name-claim email
     """
@@ -70,7 +75,7 @@ def add(ca_file: Path | None, bearer_file: Path | None, jwks_file: Path | None, 
         body["jwks"] = read_option_file("--jwks-file", jwks_file, _parse_jwks)
     with report_removals(jwt_issuer(str(body["name"]))) as removal:
         allow_long_requests()  # the node waits for the provider
-        result = write("issuers/add", body).content
+        result = write_guarded("issuers/add", body, force=force).content
         added = result["issuer"]
         removal.after = {added["name"]: added}
     verb = "replaced" if result["existed"] else "added"
@@ -110,18 +115,21 @@ def list_issuers() -> None:
 
 @issuer.command()
 @click.argument("name")
-def remove(name: str) -> None:
-    """Remove the issuer NAME. Its JWTs are refused immediately.
+@REQUEST_ID
+def remove(name: str, request_id: str | None) -> None:
+    """Remove the issuer NAME. Its JWTs are refused immediately. Exits with 1 if there is no such issuer.
 
     Example: artemis issuer remove corp
     """
     with report_removals(jwt_issuer(name), deletes=True):
-        result = write("issuers/remove", {"name": name}).content
-    show(result, [f"removed issuer {name}"] if result["existed"] else [])
+        result = write("issuers/remove", {"name": name}, request_id).content
     if not result["existed"]:
-        warn(f"There is no issuer {name}, so nothing was removed. See artemis issuer list.")
-    elif result["tokens"]:
-        warn(f"These tokens stay, and work again if an issuer {name} is added: {', '.join(result['tokens'])}")
+        raise CommandError(
+            f"there is no issuer {name}, so no access was revoked; see artemis issuer list", code="not-found"
+        )
+    show(result, [f"removed issuer {name}"])
+    if result["tokens"]:
+        hint(f"These tokens stay, but match no JWT now: {', '.join(result['tokens'])}")
 
 
 def _parse_jwks(text: str) -> object:

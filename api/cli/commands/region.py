@@ -10,10 +10,10 @@ from typing import Any
 import click
 import msgspec
 
-from artemis.api.cli.api_client import read, servers, write
+from artemis.api.cli.api_client import REQUEST_ID, read, servers, write, write_guarded
 from artemis.api.cli.commands.status import fetch_reports
 from artemis.api.cli.invitation import VERSION, Invitation, certificates_in, read_invitation
-from artemis.api.cli.options import CliGroup, options, service_prefix
+from artemis.api.cli.options import CliGroup, granted_prefix, options, require_literal
 from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, printable, show, show_secret, table, time_of, warn
 from artemis.api.cli.removals.notice import report_removals
 from artemis.api.cli.removals.regions import region_export, region_import
@@ -36,14 +36,20 @@ def region() -> None:
     """
 
 
+def _service(text: str) -> str:
+    if text == "*":
+        raise click.BadParameter("must be a prefix; --all exports all services")
+    return granted_prefix(text)
+
+
 @region.command("export")
 @click.argument("name")
 @repeatable_option(
     "--service",
     "services",
-    type=service_prefix,
+    type=_service,
     metavar="PREFIX",
-    help="Export services with this prefix.",
+    help="Export services with this prefix, which must end in one of / - _ . : or in *.",
 )
 @click.option("--all", "everything", is_flag=True, help="Export all services.")
 @repeatable_option(
@@ -51,15 +57,28 @@ def region() -> None:
 )
 @click.option("--update", is_flag=True, help="Only change the services. The link keeps its invitation.")
 @click.option("--rotate", is_flag=True, help="Only change the secret. The link stays up.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Replace an export to NAME: its invitation stops working at once. Also accept a literal , or * in a prefix.",
+)
+@REQUEST_ID
 def export(
-    name: str, services: tuple[str, ...], everything: bool, urls: tuple[str, ...], update: bool, rotate: bool
+    name: str,
+    services: tuple[str, ...],
+    everything: bool,
+    urls: tuple[str, ...],
+    update: bool,
+    rotate: bool,
+    force: bool,
+    request_id: str | None,
 ) -> None:
     """Print an invitation with which the region NAME can import services of this one.
 
-    The invitation has a secret, and the CA from --cacert. It replaces any earlier invitation for NAME. With
-    --rotate, it has only a new secret, and the old one works until NAME has imported it.
+    The invitation has a secret, and the CA from --cacert. With --rotate, it has only a new secret, and the old
+    one works until NAME has imported it. An existing export changes only with --update, --rotate or --force.
 
-    Example: artemis region export us --service orders --service stock >us.invitation
+    Example: artemis region export us --service shop- --service 'stock*' >us.invitation
     """
     if rotate and (services or everything or update):
         raise click.UsageError("--rotate changes only the secret, so it excludes --service, --all and --update")
@@ -67,16 +86,17 @@ def export(
         raise click.UsageError("give either --service or --all, or --rotate to change only the secret")
     if update and urls:
         raise click.UsageError("--url cannot be combined with --update, which prints no invitation")
+    if not force:
+        require_literal("service", services)
     # Read the CA before the write, which replaces the link's secret. A later failure would lose the new secret.
     ca = _own_ca()
     body = {"name": name, "services": services, "all": everything, "urls": urls, "update": update, "rotate": rotate}
     unmatched = [prefix for prefix in services if not _has_service(prefix)]
     with report_removals(region_export(name)) as removal:
-        result = write("regions/export", body).content
+        result = write_guarded("regions/export", body, request_id, force=force).content
         removal.after = dict.fromkeys(removal.before, result)
     for prefix in unmatched:
-        advice = " For several prefixes, repeat --service." if "," in prefix else ""
-        warn(f"No service begins with {prefix!r} now.{advice}")
+        warn(f"No service begins with {prefix!r} now.")
     if widened := result.get("widened"):
         warn(_widening(result, widened))
     if update:
@@ -96,10 +116,7 @@ def export(
     if rotate:
         hint(f"The old secret works until {result['name']} imports this invitation.")
     elif result["replaced"]:
-        hint(
-            f"The earlier invitation no longer works: the link is down until {result['name']} imports this one, which "
-            "replaces its URLs too. --rotate changes only the secret."
-        )
+        hint(f"The link is down until {result['name']} imports this invitation, which replaces its URLs too.")
 
 
 def _widening(export: Mapping[str, Any], widened: Mapping[str, Any]) -> str:
@@ -117,15 +134,17 @@ def _widening(export: Mapping[str, Any], widened: Mapping[str, Any]) -> str:
 
 @region.command()
 @click.argument("name")
-def unexport(name: str) -> None:
+@REQUEST_ID
+def unexport(name: str, request_id: str | None) -> None:
     """Stop exporting to the region NAME. That region keeps a stale copy until it removes the import.
 
     Example: artemis region unexport us
     """
     with report_removals(region_export(name), deletes=True):
-        reply = write("regions/unexport", {"name": name})
-    text = f"stopped exporting to {name}" if reply.content["existed"] else f"there is no export to {name}"
-    show({**reply.content, "revision": reply.revision}, [printable(text)])
+        reply = write("regions/unexport", {"name": name}, request_id)
+    if not reply.content["existed"]:
+        raise CommandError(f"there is no export to {name}; see artemis region list", code="not-found")
+    show({**reply.content, "revision": reply.revision}, [printable(f"stopped exporting to {name}")])
 
 
 @region.command("import")
@@ -169,15 +188,17 @@ def import_region(file: str, urls: tuple[str, ...], instances_max: int | None) -
 
 @region.command()
 @click.argument("name")
-def remove(name: str) -> None:
+@REQUEST_ID
+def remove(name: str, request_id: str | None) -> None:
     """Stop importing the region NAME, and remove its instances. This fails while a failover policy names it.
 
     Example: artemis region remove eu
     """
     with report_removals(region_import(name), deletes=True):
-        reply = write("regions/remove", {"name": name})
-    text = f"removed the import of {name}" if reply.content["existed"] else f"there is no import of {name}"
-    show({**reply.content, "revision": reply.revision}, [printable(text)])
+        reply = write("regions/remove", {"name": name}, request_id)
+    if not reply.content["existed"]:
+        raise CommandError(f"there is no import of {name}; see artemis region list", code="not-found")
+    show({**reply.content, "revision": reply.revision}, [printable(f"removed the import of {name}")])
 
 
 @region.command("list")

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import Any
 
 import click
 
-from artemis.api.cli.api_client import read, write
-from artemis.api.cli.options import CliGroup, service_prefix, single_option
+from artemis.api.cli.api_client import REQUEST_ID, need_leader, read, write, write_guarded
+from artemis.api.cli.options import CliGroup, granted_prefix, single_option
 from artemis.api.cli.output import CommandError, printable, show, table, warn
 from artemis.api.repeatable_options import repeatable_option
 from artemis.api.service.text import counted
@@ -35,20 +36,24 @@ def team() -> None:
     """
 
 
+def _service(text: str) -> str:
+    return granted_prefix(text, "--exact-service")
+
+
 @team.command("set")
 @click.argument("name")
 @repeatable_option(
     "--service",
     "services",
     metavar="PREFIX",
-    type=service_prefix,
-    help="The team owns the services whose id has this prefix.",
+    type=_service,
+    help="The team owns the services whose id has this prefix. Every PREFIX must end in one of / - _ . : or in *.",
 )
 @repeatable_option("--exact-service", "exact_services", metavar="ID", help="The team owns the service with this id.")
 @repeatable_option(
     "--keys",
     metavar="PREFIX",
-    type=service_prefix,
+    type=granted_prefix,
     help="The team owns the keys with this prefix.",
 )
 @single_option(
@@ -57,27 +62,25 @@ def team() -> None:
     strict=True,
     help="Quota share: how much of each quota the team may use, such as 10%, or none.",
 )
-def set_team(share: str | None, **body: Any) -> None:
-    """Create the team NAME, or replace its definition.
+@click.option("--force", is_flag=True, help="Let the team lose the services, keys and share that are not repeated.")
+def set_team(share: str | None, force: bool, **body: Any) -> None:
+    """Create the team NAME, or replace its definition. A definition that omits a part of the present one is refused.
 
     With only --share, the team keeps its service ids and key prefixes. The team '-' stands for all services and keys
     without a team. Nothing is removed if a team is above its new quota share.
 
     Example: artemis team set shop --service shop- --exact-service cart --keys config/shop/ --share 10%
     """
+    has_names = any(body[field] for field in _NAME_FIELDS)
     if share is not None:
         body["share"] = share
-    elif not any(body[field] for field in _NAME_FIELDS):
+    elif not has_names:
         raise click.UsageError("give --service, --exact-service, --keys or --share")
-    result = write("teams/set", body).content
-    row, former = result["team"], result.get("former")
+    check = partial(_require_nothing_lost, body) if has_names else None
+    result = write_guarded("teams/set", body, force=force, check=check).content
+    row = result["team"]
     verb = "changed" if result["existed"] or row["name"] == "-" else "created"
     show(result, [printable(f"{verb} team {row['name']}; {'; '.join(_definition(row))}")])
-    if former is not None:
-        if dropped := [name for name in _names(former) if name not in _names(row)]:
-            warn(f"The team no longer has {', '.join(dropped)}. team set replaces the whole definition.")
-        if share is None and former.get("share") is not None:
-            warn(f"The team no longer has its share of {former['share']}. team set replaces the whole definition.")
     if "warning" in row:
         warn(f"Now {row['warning']}.")
     if "warning" in result:
@@ -123,23 +126,28 @@ def show_team(name: str) -> None:
 
 @team.command()
 @click.argument("name")
-def delete(name: str) -> None:
+@REQUEST_ID
+def delete(name: str, request_id: str | None) -> None:
     """Delete the team NAME. Its instances and keys stay, and then count towards the team '-' (no team).
 
     Example: artemis team delete shop
     """
-    result = write("teams/delete", {"name": name}).content
-    show(result, [f"deleted team {name}; its instances and keys stay"] if result["existed"] else [])
+    result = write("teams/delete", {"name": name}, request_id).content
     if not result["existed"]:
-        warn(f"There is no team {name}, so nothing was deleted. See artemis team list.")
+        raise CommandError(f"there is no team {name}; see artemis team list", code="not-found")
+    show(result, [f"deleted team {name}; its instances and keys stay"])
     if "warning" in result:
         warn(f"Now {result['warning']}.")
 
 
-def _names(row: Row) -> list[str]:
-    """The names of a team, with a final ``*`` for prefixes."""
-    services = [*(f"{prefix}*" for prefix in row["services"]), *row["exact_services"]]
-    return [f"the service {each}" for each in services] + [f"the keys {prefix}*" for prefix in row["keys"]]
+def _require_nothing_lost(body: Row) -> None:
+    from artemis.api.service.teams.validation import require_nothing_lost, validated_team
+
+    new = validated_team(body["name"], body["services"], body["exact_services"], body["keys"], None)
+    need_leader()
+    for row in read("teams", name=new.name)["teams"]:
+        former = validated_team(row["name"], row["services"], row["exact_services"], row["keys"], row.get("share"))
+        require_nothing_lost(former, new, "share" in body)
 
 
 def _definition(row: Row) -> Iterator[str]:

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import click
 
-from artemis.api.cli.api_client import read, write
-from artemis.api.cli.options import CliCommand, CliGroup, combine, seconds_or_zero, service_prefix
+from artemis.api.cli.api_client import REQUEST_ID, need_leader, read, write, write_guarded
+from artemis.api.cli.options import CliCommand, CliGroup, combine, granted_prefix, require_literal, seconds_or_zero
 from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, printable, show, show_secret, table, time_of, warn
 from artemis.api.cli.removals.access import access_token
 from artemis.api.cli.removals.notice import report_removals
-from artemis.api.cli.removals.restrictions import token_restrictions
 from artemis.api.repeatable_options import repeatable_option
+from artemis.api.service.identity.refusals import name_in_use, require_claims_kept, with_claims_set
 from artemis.auth.tokens import PERMISSIONS
 
 Row = Mapping[str, Any]
@@ -38,11 +39,10 @@ def token() -> None:
     """
 
 
-def _prefix(text: str) -> str:
-    """Parse a prefix of keys or locks. Lists print it with a final ``*``, so people also type it that way."""
-    if not text:  # an unset shell variable must not grant everything
-        raise click.BadParameter("must not be empty; * stands for all")
-    return text.removesuffix("*")
+def _service(text: str) -> str:
+    if text == "*":
+        raise click.BadParameter("must be a prefix; a token without --service and --exact-service covers all services")
+    return granted_prefix(text, "--exact-service")
 
 
 def _exact_service(text: str) -> str:
@@ -54,7 +54,7 @@ def _exact_service(text: str) -> str:
 def _read_service(text: str) -> str:
     if text == "*":
         raise click.BadParameter("must be a prefix; a token without this option reads all services")
-    return service_prefix(text)
+    return granted_prefix(text)
 
 
 def _overlap(text: str) -> float:
@@ -80,9 +80,10 @@ _TOKEN_FIELDS = combine(
     repeatable_option(
         "--service",
         "services",
-        type=service_prefix,
+        type=_service,
         metavar="PREFIX",
-        help="Let the token register or operate only the services with this prefix.",
+        help="Let the token register or operate only the services with this prefix. Every PREFIX must end in one"
+        " of / - _ . : or in *.",
     ),
     repeatable_option(
         "--exact-service",
@@ -99,9 +100,13 @@ _TOKEN_FIELDS = combine(
         help="Limit reads to services with this prefix, plus those of --service and --exact-service. DNS and"
         " anonymous_read are not limited.",
     ),
-    repeatable_option("--read-keys", type=_prefix, metavar="PREFIX", help="Keys that the token may read; * for all."),
-    repeatable_option("--write-keys", type=_prefix, metavar="PREFIX", help="Keys that the token may read and write."),
-    repeatable_option("--locks", type=_prefix, metavar="PREFIX", help="Locks that the token may hold."),
+    repeatable_option(
+        "--read-keys", type=granted_prefix, metavar="PREFIX", help="Keys that the token may read; * for all."
+    ),
+    repeatable_option(
+        "--write-keys", type=granted_prefix, metavar="PREFIX", help="Keys that the token may read and write."
+    ),
+    repeatable_option("--locks", type=granted_prefix, metavar="PREFIX", help="Locks that the token may hold."),
     click.option("--days", type=int, help="Days from now until the token expires."),
     click.option("--issuer", metavar="NAME", help="Identify clients by a JWT of this issuer, not by a secret."),
     repeatable_option(
@@ -118,20 +123,30 @@ _TOKEN_FIELDS = combine(
 @click.argument("name")
 @_TOKEN_FIELDS
 @click.option("--certificate", is_flag=True, help="Identify clients by a certificate for NAME, not by a secret.")
-def create(name: str, certificate: bool, **options: Any) -> None:
-    """Create a token and print it. It cannot be shown again, and replaces any token with this NAME.
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Replace a token with this NAME, which locks out its clients. Also accept a literal , or * in values.",
+)
+@REQUEST_ID
+def create(name: str, certificate: bool, force: bool, request_id: str | None, **options: Any) -> None:
+    """Create a token and print it. It cannot be shown again.
 
     It needs --right, or a prefix of keys or locks. By default it covers all services, and does not expire. To
     change a token that is in use, see update and rotate.
 
-    Example: artemis token create orders --right register --service orders
+    Example: artemis token create orders --right register --exact-service orders
     """
     fields = _given(options)
     if fields.keys().isdisjoint(("right", "read_keys", "write_keys", "locks")):
         raise CommandError("Missing option '--right'. Choose from: " + ", ".join(PERMISSIONS), EXIT_USAGE)
+    if not force:
+        _require_literals(fields)
     body = {"id": name, "right": "none", "certificate": certificate, **fields}
     with report_removals(access_token(name)) as removal:
-        created = write("tokens/create", body).content
+        created = write_guarded(
+            "tokens/create", body, request_id, force=force, check=partial(_require_unused, name)
+        ).content
         removal.after = {name: body}
     if certificate:
         show(created, [])
@@ -140,9 +155,6 @@ def create(name: str, certificate: bool, **options: Any) -> None:
         hint(f"Created token {name}. It has no secret: clients send a JWT of {fields['issuer']} in its place.")
     else:
         show_secret(created, created["token"])
-    _warn_of_patterns(fields)
-    if created.get("existed"):
-        warn(f"This replaced the earlier token {name}, which no longer works.")
 
 
 @token.command()
@@ -159,13 +171,15 @@ def create(name: str, certificate: bool, **options: Any) -> None:
     "--unset",
     type=click.Choice((*LISTS, "days")),
     metavar="OPTION",
-    help=f"Return an option to its default: {', '.join(LISTS)} or days.",
+    help=f"Return an option to its default: {', '.join(LISTS)} or days. By default, a token covers all services and"
+    " does not expire.",
 )
-def update(name: str, unset: tuple[str, ...], **options: Any) -> None:
+@click.option("--force", is_flag=True, help="Allow dropping a claim. Also accept a literal , or * in values.")
+def update(name: str, unset: tuple[str, ...], force: bool, **options: Any) -> None:
     """Change the token NAME. Its secret stays, and so do the leases, locks and watches that it still permits.
 
     Each option replaces all its earlier values, so repeat those that you want to keep. Other options stay as they are.
-    To change one claim, use --set-claim.
+    To change one claim, use --set-claim. An update that drops a claim is refused.
 
     Example: artemis token update shop --service shop- --service cart-
     """
@@ -179,14 +193,12 @@ def update(name: str, unset: tuple[str, ...], **options: Any) -> None:
         fields[field] = None if option == "days" else ()
     if not fields:
         raise CommandError("name at least one option to change; see artemis token update --help", EXIT_USAGE)
-    with report_removals(token_restrictions(name, fields)) as removal:
-        result = write("tokens/update", {"id": name, **fields}).content
-        before, after = result["before"], result["after"]
-        removal.after = {name: after}
-        if before != after:  # after a retry, "before" already shows the updated token
-            removal.before = {name: before}
+    if not force:
+        _require_literals(fields)
+    check = partial(_require_claims_kept, name, fields) if "claims" in fields or "set_claims" in fields else None
+    result = write_guarded("tokens/update", {"id": name, **fields}, force=force, check=check).content
+    before, after = result["before"], result["after"]
     show(result, _token_table([after]))
-    _warn_of_patterns(fields)
     for option, field in LISTS.items():
         dropped = [each for each in before.get(field, ()) if each not in after.get(field, ())]
         if dropped and option not in unset:
@@ -234,18 +246,19 @@ def list_tokens(creators: bool) -> None:
 
 @token.command()
 @click.argument("name")
-def delete(name: str) -> None:
-    """Delete the token NAME. Clients that use it are denied immediately.
+@REQUEST_ID
+def delete(name: str, request_id: str | None) -> None:
+    """Delete the token NAME. Clients that use it are denied immediately. Exits with 1 if there is no such token.
 
     Example: artemis token delete orders
     """
     with report_removals(access_token(name), deletes=True):
-        reply = write("tokens/delete", {"id": name})
-    existed = reply.content["existed"]
-    text = f"deleted token {name}" if existed else f"there is no token {name}; see artemis token list"
-    show({"id": name, "existed": existed, "revision": reply.revision}, [text])
-    if not existed:
-        warn(f"No access was revoked, because no token is named {name}. Names are case-sensitive.")
+        reply = write("tokens/delete", {"id": name}, request_id)
+    if not reply.content["existed"]:
+        raise CommandError(
+            f"there is no token {name}, so no access was revoked; see artemis token list", code="not-found"
+        )
+    show({"id": name, "existed": True, "revision": reply.revision}, [f"deleted token {name}"])
 
 
 @click.command(cls=CliCommand)
@@ -278,18 +291,29 @@ def _given(options: Row) -> dict[str, Any]:
     return {field: value for field, value in options.items() if value not in (None, ())}
 
 
-def _warn_of_patterns(fields: Row) -> None:
-    """Warn of values that look like a list or a pattern, but are taken literally."""
+def _require_literals(fields: Row) -> None:
     for option, field in LISTS.items():
-        for value in fields.get(field, ()):
-            if "," in value:
-                kind = "service" if field == "exact_services" else "prefix"
-                warn(f"{value!r} is one {kind}. For several, repeat --{option}.")
-    for claim in (*fields.get("claims", ()), *fields.get("set_claims", ())):
-        if "*" in claim["value"]:
-            warn(f"The claim {claim['name']} must be exactly {claim['value']!r}; * is not a wildcard.")
-        elif "," in claim["value"]:
-            warn(f"{claim['value']!r} is one value. To accept any of several, create a token for each.")
+        require_literal(option, fields.get(field, ()))
+    for option, field in ("claim", "claims"), ("set-claim", "set_claims"):
+        require_literal(option, [claim["value"] for claim in fields.get(field, ())])
+
+
+def _stored(name: str) -> Row | None:
+    need_leader()
+    return next((each for each in read("tokens")["tokens"] if each["id"] == name), None)
+
+
+def _require_unused(name: str) -> None:
+    if _stored(name) is not None:
+        raise name_in_use(name)
+
+
+def _require_claims_kept(name: str, fields: Row) -> None:
+    def pairs(row: Row, field: str) -> list[tuple[str, str]]:
+        return [(claim["name"], claim["value"]) for claim in row.get(field, ())]
+
+    before = pairs(_stored(name) or {}, "claims")
+    require_claims_kept(name, before, pairs(fields, "claims") or with_claims_set(before, pairs(fields, "set_claims")))
 
 
 def _token_table(tokens: Sequence[Row], *, creators: bool = False) -> Iterator[str]:

@@ -12,6 +12,7 @@ from artemis.api.cli.output import time_of
 from artemis.api.cli.removals.notice import Get, Loss, Row, Rows, Subject
 from artemis.api.cli.removals.quoting import Flag, command_line, masked_url, repeated
 from artemis.api.cli.removals.regions import export_loss
+from artemis.api.service.identity.prefixes import looks_like_pattern, typed_prefix
 from artemis.model import canonical
 
 _DAY_S = 86_400
@@ -30,21 +31,27 @@ def access_token(name: str) -> Subject:
 def _token_loss(old: Row, new: Row | None) -> Loss | None:
     """Describe how to restore the token ``old``. ``new`` is the request that replaced it, or None after a deletion.
 
-    A new secret alone is not reported, because ``token create`` prints its own warning about that.
+    A new secret alone is not reported, because that is what ``token create --force`` asks for.
     """
     if old["right"] == "export":  # an export is stored as a token
         return export_loss({"name": old["id"].removeprefix("export-"), "services": old["services"]}, None)
-    flags = token_flags(old)
-    if new is not None and set(flags) == set(token_flags(new)) and bool(old.get("ends_at")) == ("days" in new):
+    flags = _token_flags(old)
+    if new is not None and set(flags) == set(_token_flags(new)) and bool(old.get("ends_at")) == ("days" in new):
         return None
-    expiry, notes = expiry_of(old)
-    flags += expiry
+    expiry, notes = _expiry_of(old)
+    flags += [*expiry, ("force", new is not None or _has_patterns(old))]
     if not old.get("certificate") and "issuer" not in old:
         notes.append("It gets a new secret, which its clients then need.")
     return Loss(f"the token {old['id']}", [command_line("token create", [old["id"]], flags)], notes=notes)
 
 
-def expiry_of(token: Row) -> tuple[list[Flag], list[str]]:
+def _has_patterns(token: Row) -> bool:
+    fields = ("services", "exact_services", "read_services", "read_keys", "write_keys", "locks")
+    values = [value for field in fields for value in token.get(field, ())]
+    return any(map(looks_like_pattern, (*values, *(claim["value"] for claim in token.get("claims", ())))))
+
+
+def _expiry_of(token: Row) -> tuple[list[Flag], list[str]]:
     """The option that comes closest to the expiry of a token, and a note with the exact time. Empty if it has none."""
     if not (ends_at := token.get("ends_at")):
         return [], []
@@ -52,13 +59,11 @@ def expiry_of(token: Row) -> tuple[list[Flag], list[str]]:
     return [("days", days)], [f"Its expiry was {time_of(ends_at)}."]
 
 
-def token_flags(token: Row) -> list[Flag]:
+def _token_flags(token: Row) -> list[Flag]:
     """The options of ``token create`` that describe a token, except for its expiry."""
 
     def prefixes(field: str) -> list[str]:
-        # The options strip one final *, so append one to a prefix that is empty or itself ends in *.
-        values = [canonical(each) if "services" in field else each for each in token.get(field, ())]
-        return [f"{each}*" if not each or each.endswith("*") else each for each in values]
+        return [typed_prefix(canonical(each) if "services" in field else each) for each in token.get(field, ())]
 
     return [
         ("right", token["right"]),
@@ -94,6 +99,7 @@ def _issuer_loss(old: Row, new: Row | None) -> Loss | None:
         ("name-claim", None if old["name_claim"] == "sub" else old["name_claim"]),
         ("jwks-url", masked_url(old.get("jwks_url") or "") or None),
         ("jwks-file", "JWKS_FILE" if old["fixed_keys"] else None),
+        ("force", True),  # the name is in use, or its tokens may still exist
     ]
     if old["fixed_keys"]:
         note = f"JWKS_FILE stands for the file with its keys: {', '.join(old['key_ids'])}."

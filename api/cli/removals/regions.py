@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from artemis.api.cli.removals.notice import Get, Loss, Row, Rows, Subject
 from artemis.api.cli.removals.quoting import Flag, command_line, masked_url, repeated
+from artemis.api.service.identity.prefixes import looks_like_pattern, typed_prefix
 from artemis.model import canonical
 
 
@@ -18,7 +19,12 @@ def region_export(name: str) -> Subject:
 
 def export_loss(old: Row, new: Row | None) -> Loss | None:
     """Describe how to restore an export that was deleted or narrowed. ``region export`` reports a new secret itself."""
-    flags = [*repeated("service", old["services"]), ("all", not old["services"]), ("update", new is not None)]
+    flags = [
+        *repeated("service", map(typed_prefix, old["services"])),
+        ("all", not old["services"]),
+        ("update", new is not None),
+        ("force", any(map(looks_like_pattern, old["services"]))),
+    ]
     command = command_line("region export", [old["name"]], flags)
     if new is None:
         note = f"That prints a new invitation, which {old['name']} must import."

@@ -37,6 +37,10 @@ class NewIssuer(IssuerName, frozen=True, forbid_unknown_fields=True):
     ca: Annotated[str, Meta(max_length=CA_CHARACTERS_MAX, description="The provider's CA, as PEM.")] | None = None
     bearer: Annotated[Word, Meta(max_length=JWT_BYTES_MAX, description="A token for fetching keys.")] | None = None
     jwks: Annotated[dict[str, Any], Meta(description="Fixed keys. Nothing is fetched.")] | None = None
+    force: Annotated[
+        bool,
+        Meta(description="Allow another `url` or `name_claim`, fewer audiences, or the tokens of a removed issuer."),
+    ] = False
 
 
 class ListedIssuer(Struct, kw_only=True):
@@ -78,7 +82,7 @@ async def add_issuer(deps: Dependencies, request: DialectRequest) -> ApiResponse
     issuer = Issuer(body.name, body.url, body.audiences, body.name_claim, source, ())
     call = call_context(request, deps.options.write(request))
     try:
-        issuer, existed = await deps.layer.issuers.add(call, issuer, body.jwks)
+        issuer, existed = await deps.layer.issuers.add(call, issuer, body.jwks, force=body.force)
     except ArtemisError as exc:
         raise http_error(exc) from exc
     result = ChangedIssuer(existed, deps.layer.issuers.tokens_of(body.name), _describe(issuer))
@@ -86,7 +90,7 @@ async def add_issuer(deps: Dependencies, request: DialectRequest) -> ApiResponse
 
 
 async def remove_issuer(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """Remove an issuer. It is not an error if there is none. Raises ``HTTPException``."""
+    """Remove an issuer. A missing one is an error only if it exists in another case. Raises ``HTTPException``."""
     body = await parse_body(request, deps.settings, IssuerName)
     try:
         existed = await deps.layer.issuers.remove(call_context(request, deps.options.write(request)), body.name)

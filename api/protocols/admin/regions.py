@@ -51,6 +51,9 @@ class NewExport(RegionName, frozen=True, forbid_unknown_fields=True):
     rotate: Annotated[
         bool, Meta(description="Change only the secret. The old one works until the importer uses the new one.")
     ] = False
+    force: Annotated[
+        bool, Meta(description="Replace an export to this region. Its link stops until it has the new invitation.")
+    ] = False
 
 
 class NewImport(Struct, frozen=True, forbid_unknown_fields=True):
@@ -207,9 +210,10 @@ class RegionRoutes:
         if body.update:
             former = await _or_http_error(self._regions.update_export(self._call(request), body.name, services))
         else:
-            made = await _or_http_error(self._regions.export(self._call(request), body.name, services, body.urls))
+            call = self._call(request)
+            made = await _or_http_error(self._regions.export(call, body.name, services, body.urls, force=body.force))
             former = made.former_prefixes
-            created.urls, created.token, created.replaced = list(made.urls), made.secret, former is not None
+            created.urls, created.token, created.replaced = list(made.urls), made.secret, made.replaced
         if former is not None and (added := await self._regions.widening(former, services)):
             created.widened = Widened(list(former), added.prefixes, added.services, added.service_count)
         return respond(self._deps.node, request, to_fields(created))

@@ -36,6 +36,7 @@ class NewTeam(TeamName, frozen=True, forbid_unknown_fields=True):
     share: (
         Annotated[str | None, Meta(description="The quota share, such as `10%`. Null: the team has none.")] | UnsetType
     ) = UNSET
+    force: Annotated[bool, Meta(description="Let the team lose the names and the share that are omitted.")] = False
 
 
 class FormerTeam(Struct):
@@ -89,7 +90,7 @@ async def set_team(deps: Dependencies, request: DialectRequest) -> ApiResponse:
             team = validated_team(body.name, body.services, body.exact_services, body.keys, share)
         else:
             team = Team(team_name(body.name), share=parse_share(share))
-        change = await deps.layer.teams.set(call, team)
+        change = await deps.layer.teams.set(call, team, names_share=body.share is not UNSET, force=body.force)
     except ArtemisError as exc:
         raise http_error(exc) from exc
     result = ChangedTeam(change.existed, deps.layer.teams.describe(change.team))

@@ -79,6 +79,7 @@ class NewToken(_TokenLimits, frozen=True, forbid_unknown_fields=True):
     certificate: Annotated[
         bool, Meta(description="The token has no secret: clients present a certificate with its name.")
     ] = False
+    force: Annotated[bool, Meta(description="Replace a token with this id, which locks out its clients.")] = False
 
 
 class TokenUpdate(_TokenLimits, frozen=True, forbid_unknown_fields=True):
@@ -91,6 +92,7 @@ class TokenUpdate(_TokenLimits, frozen=True, forbid_unknown_fields=True):
         ]
         | UnsetType
     ) = UNSET
+    force: Annotated[bool, Meta(description="Allow the update to drop a claim.")] = False
 
 
 class TokenRotation(TokenName, frozen=True, forbid_unknown_fields=True):
@@ -214,11 +216,13 @@ class TokenRoutes:
         return self._respond(request, identity)
 
     async def create(self, request: DialectRequest) -> ApiResponse:
-        """Create a token, or replace the one with the same id."""
+        """Create a token. Replacing one with the same id requires ``force``."""
         body = await parse_body(request, self._deps.settings, NewToken)
         call = self._call(request)
         try:
-            secret, existed = await self._tokens.create(call, body.id, _fields_of(body), certificate=body.certificate)
+            secret, existed = await self._tokens.create(
+                call, body.id, _fields_of(body), certificate=body.certificate, force=body.force
+            )
         except ArtemisError as exc:
             raise http_error(exc) from exc
         return self._respond(request, CreatedToken(body.id, secret, existed))
@@ -227,7 +231,7 @@ class TokenRoutes:
         """Replace the fields of a token that the request has."""
         body = await parse_body(request, self._deps.settings, TokenUpdate)
         try:
-            before, after = await self._tokens.update(self._call(request), body.id, _fields_of(body))
+            before, after = await self._tokens.update(self._call(request), body.id, _fields_of(body), force=body.force)
         except ArtemisError as exc:
             raise http_error(exc) from exc
         return self._respond(request, UpdatedToken(self._describe(before), self._describe(after)))
@@ -244,7 +248,7 @@ class TokenRoutes:
         return self._respond(request, RotatedToken(body.id, secret, described.overlap_ends_at, described.ends_at))
 
     async def delete(self, request: DialectRequest) -> ApiResponse:
-        """Delete a token. It is not an error if the token does not exist."""
+        """Delete a token. A missing token is an error only if its name exists in another case."""
         body = await parse_body(request, self._deps.settings, TokenName)
         try:
             existed = await self._tokens.delete(self._call(request), body.id)
@@ -290,4 +294,4 @@ def _fields_of(body: NewToken | TokenUpdate) -> TokenFields:
     given = {name: value for name, value in asdict(body).items() if value is not UNSET}
     for field in given.keys() & {"claims", "set_claims"}:
         given[field] = tuple((claim.name, claim.value) for claim in given[field])
-    return {name: value for name, value in given.items() if name not in ("id", "certificate")}
+    return {name: value for name, value in given.items() if name not in ("id", "certificate", "force")}

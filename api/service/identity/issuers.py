@@ -7,13 +7,16 @@ import re
 
 from msgspec.structs import replace
 
-from artemis.api.service.context import CallContext
+from artemis.api.service.context import CallContext, read_barrier
+from artemis.api.service.errors import StateConflict
 from artemis.api.service.identity.jwks import parse_jwks
 from artemis.api.service.identity.provider import FetchError, fetch_keys, tls_context
 from artemis.api.service.identity.refresh import FETCH_TIMEOUT_S
+from artemis.api.service.identity.refusals import require_no_other_case
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.text import counted, shown
 from artemis.api.service.writes.commit import commit
-from artemis.api.service.writes.retries import idempotency_key
+from artemis.api.service.writes.retries import earlier_result, idempotency_key
 from artemis.auth.issuers import DeleteIssuer, Issuer, KeySource, PutIssuer
 from artemis.auth.tokens import ExtendedToken
 from artemis.errors import InvalidInput
@@ -35,10 +38,11 @@ class IssuerService:
         tokens = self._node.registry.tokens
         return [token.id for token in tokens if isinstance(token, ExtendedToken) and token.issuer == name]
 
-    async def add(self, call: CallContext, issuer: Issuer, jwks: object) -> tuple[Issuer, bool]:
+    async def add(self, call: CallContext, issuer: Issuer, jwks: object, *, force: bool = False) -> tuple[Issuer, bool]:
         """Store an issuer with the keys from its source, or with the fixed ones in ``jwks`` if it has no source.
 
         Returns the stored issuer, and whether it has replaced one. An issuer without a usable key is refused.
+        ``force``: store it even if that hands tokens to another provider, or locks out clients.
         """
         # Reject credentials in the URL, because it is written to the audit log.
         if re.match(r"\w+://[^/]*@", issuer.url):
@@ -52,6 +56,10 @@ class IssuerService:
         else:
             stored = await self._with_fetched_keys(call, issuer, issuer.source)
         key = idempotency_key(call.request_id, ("add-issuer", issuer, None if issuer.source else stored.keys))
+        if not force:
+            await read_barrier(self._node, call.deadline)
+            if earlier_result(self._node, key) is None:
+                self._require_harmless(stored)
         outcome = await commit(self._node, call, PutIssuer(stored), Stored, key)
         return stored, outcome.existed
 
@@ -59,7 +67,34 @@ class IssuerService:
         """Remove an issuer, and return whether it existed. Its JWTs are refused at once."""
         call.describe = lambda: {"issuer": name}
         key = idempotency_key(call.request_id, ("remove-issuer", name))
-        return (await commit(self._node, call, DeleteIssuer(name), Stored, key)).existed
+        if (await commit(self._node, call, DeleteIssuer(name), Stored, key)).existed:
+            return True
+        require_no_other_case("issuer", name, self._node.registry.issuers.by_name)
+        return False
+
+    def _require_harmless(self, issuer: Issuer) -> None:
+        """Raise ``StateConflict`` if storing ``issuer`` would change whom the existing tokens admit.
+
+        New keys and a new key source pass, so that nothing delays the withdrawal of a leaked key.
+        """
+        former = self._node.registry.issuers.by_name.get(issuer.name)
+        if former is None:
+            if tokens := self.tokens_of(issuer.name):
+                raise StateConflict(
+                    f"the JWTs of this provider would match {counted(len(tokens), 'token')} of a removed issuer"
+                    f" {issuer.name}, such as {tokens[0]}; delete those first, or accept that with --force"
+                )
+            return
+        lost = [f"the audience {shown(each)}" for each in former.audiences if each not in issuer.audiences]
+        if former.url != issuer.url:
+            lost.append(f"the URL {shown(former.url)}")
+        if former.name_claim != issuer.name_claim:
+            lost.append(f"the name claim {shown(former.name_claim)}")
+        if lost:
+            raise StateConflict(
+                f"issuer {issuer.name} exists, and would lose {', '.join(lost)}; repeat its options, choose another"
+                " name, or replace it with --force"
+            )
 
     async def _with_fetched_keys(self, call: CallContext, issuer: Issuer, source: KeySource) -> Issuer:
         if source.ca is not None:

@@ -13,9 +13,16 @@ from artemis.api.service.clock import WallClock
 from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.coordination.limits import check_text
 from artemis.api.service.errors import NotFound, StateConflict
+from artemis.api.service.identity.refusals import (
+    name_in_use,
+    require_claims_kept,
+    require_no_other_case,
+    with_claims_set,
+)
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.writes.commit import commit, existed, optimistic, update
 from artemis.api.service.writes.retries import earlier_result, idempotency_key
+from artemis.api.service.writes.token_creation import create_token
 from artemis.auth.actor import Actor
 from artemis.auth.tokens import (
     DeleteToken,
@@ -24,7 +31,6 @@ from artemis.auth.tokens import (
     PutExtendedToken,
     Token,
     TokenEquals,
-    put_token,
 )
 from artemis.deduplication import RequestId
 from artemis.errors import InvalidInput
@@ -87,11 +93,12 @@ class TokenService:
         return sorted(found)
 
     async def create(
-        self, call: CallContext, token_id: str, fields: TokenFields, *, certificate: bool = False
+        self, call: CallContext, token_id: str, fields: TokenFields, *, certificate: bool = False, force: bool = False
     ) -> IssuedToken:
-        """Create or replace a token. Only a hash of its secret is stored, so a retry has to make a new one.
+        """Create a token. A retry with the same request id replaces its secret.
 
         ``certificate``: the token gets no secret, and applies to clients whose certificate has the token's name.
+        ``force``: replace a token that has this name.
         """
         token = self._with_fields(ExtendedToken(token_id, b"", "none"), fields)
         if certificate and token.issuer is not None:
@@ -102,15 +109,20 @@ class TokenService:
             token = replace(token, digest=digest_of(secret.encode()))
         call.describe = lambda: {"created": token_id, **{name: each or None for name, each in _granted(token).items()}}
 
-        async def plan() -> Transacted:
+        def check(former: Token | None) -> None:
+            if former is not None and not force:
+                raise name_in_use(token_id)
             self._require_issuer(token)
-            stored = replace(token, created_by=_actor_of(call), created_at_ms=self._clock.now_ms())
-            return await commit(self._node, call, optimistic([put_token(stored.simplified())]), Transacted)
 
-        return IssuedToken(secret, existed(await update(self._node, call, plan)))
+        await read_barrier(self._node, call.deadline)
+        token = replace(token, created_by=_actor_of(call), created_at_ms=self._clock.now_ms())
+        request = ("create-token", token_id, dict(fields), certificate)
+        return IssuedToken(secret, (await create_token(self._node, call, token, request, check)).existed)
 
-    async def update(self, call: CallContext, token_id: str, fields: TokenFields) -> ChangedToken:
-        """Replace the given fields of a token. Its other fields and its secret stay."""
+    async def update(
+        self, call: CallContext, token_id: str, fields: TokenFields, *, force: bool = False
+    ) -> ChangedToken:
+        """Replace the given fields of a token. Its other fields and its secret stay. ``force``: it may lose claims."""
         call.describe = lambda: {"updated": token_id, "changed": dict(fields)}
         if not fields:
             raise InvalidInput("body", "must name a field to change")
@@ -121,6 +133,8 @@ class TokenService:
             if token.issuer is None and (fields.get("issuer") or fields.get("claims") or fields.get("set_claims")):
                 raise StateConflict(f"token {token_id} is not for JWTs; create another token with an issuer")
             changed = self._with_fields(token, fields)
+            if not force:
+                require_claims_kept(token_id, token.claims, changed.claims)
             if "issuer" in fields:
                 self._require_issuer(changed)
             return replace(changed, updated_by=_actor_of(call))
@@ -167,10 +181,13 @@ class TokenService:
         return secret, (await self._change(call, token_id, change)).after
 
     async def delete(self, call: CallContext, token_id: str) -> bool:
-        """Delete a token, and return whether it existed."""
+        """Delete a token, and return whether it existed. Raises ``NotFound`` if only the case of the name is wrong."""
         call.describe = lambda: {"deleted": token_id}
         key = idempotency_key(call.request_id, ("delete-token", token_id))
-        return existed(await commit(self._node, call, optimistic([DeleteToken(token_id)]), Transacted, key))
+        if existed(await commit(self._node, call, optimistic([DeleteToken(token_id)]), Transacted, key)):
+            return True
+        require_no_other_case("token", token_id, (token.id for token in self._node.registry.tokens))
+        return False
 
     async def _change(
         self,
@@ -206,8 +223,7 @@ class TokenService:
             if name == "days":
                 values["ends_at_ms"] = self._clock.now_ms() + value * DAY_MS if isinstance(value, int) else None
             elif name == "set_claims" and isinstance(value, tuple):
-                kept = [claim for claim in token.claims if claim[0] not in dict(value)]
-                values["claims"] = tuple(dict.fromkeys((*kept, *value)))
+                values["claims"] = with_claims_set(token.claims, value)
             elif isinstance(value, tuple):
                 values[name] = tuple(dict.fromkeys(map(canonical, value) if name in _SERVICE_FIELDS else value))
             else:

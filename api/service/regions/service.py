@@ -30,8 +30,9 @@ from artemis.api.service.slicing import LIGHT_BATCH_SIZE, Slicer
 from artemis.api.service.text import shown
 from artemis.api.service.writes.commit import Outdated, commit, existed, optimistic, update
 from artemis.api.service.writes.retries import earlier_result, idempotency_key
+from artemis.api.service.writes.token_creation import create_token, unchanged
 from artemis.auth.actor import Actor
-from artemis.auth.tokens import DeleteToken, PutToken, Token, TokenIs, put_token
+from artemis.auth.tokens import DeleteToken, PutToken, Token, put_token
 from artemis.errors import ArtemisError, InvalidInput
 from artemis.model import canonical
 from artemis.outcomes import Transacted
@@ -69,7 +70,9 @@ class Invitation(NamedTuple):
     urls: tuple[str, ...]
     secret: str
     former_prefixes: tuple[str, ...] | None
-    """The service prefixes of the replaced export, whose secret no longer works. None if no export was replaced."""
+    """The service prefixes of the replaced export. None if no export was replaced, and for a retry."""
+    replaced: bool = False
+    """Whether the request has replaced an export, whose secret no longer works."""
 
 
 class Widening(NamedTuple):
@@ -104,25 +107,30 @@ class RegionService:
         tokens = [token for token in self._node.registry.tokens if token.right == "export"]
         return {token.id.removeprefix(EXPORT_PREFIX): token for token in tokens}
 
-    async def export(self, call: CallContext, name: str, prefixes: Sequence[str], urls: Sequence[str]) -> Invitation:
+    async def export(
+        self, call: CallContext, name: str, prefixes: Sequence[str], urls: Sequence[str], *, force: bool = False
+    ) -> Invitation:
         """Let region ``name`` read the services with these prefixes, or all. ``urls`` default to all members.
 
-        A retry makes a new secret, whatever its request id, because only a hash of the first one is stored.
+        ``force``: replace an export to that region. A retry with the same request id replaces the secret.
         """
         name, services = self._other_name("name", name), _canonical_prefixes(prefixes)
         call.describe = lambda: {"exported_to": name, "services": services or None}
         await self._catch_up(call)
         reachable = _checked_urls(urls or member_urls(self._node))
         secret = new_secret()
-        token = Token(EXPORT_PREFIX + name, digest_of(secret.encode()), "export", services)
+        token = Token(EXPORT_PREFIX + name, digest_of(secret.encode()), "export", services).extended()
+        token = replace(token, created_by=_actor_of(call), created_at_ms=self._clock.now_ms())
 
-        async def attempt() -> tuple[str, ...] | None:
-            former = self._export_token(name)
-            step = self._put(token, created_by=_actor_of(call), created_at_ms=self._clock.now_ms())
-            await commit(self._node, call, optimistic([step], [_unchanged(token.id, former)]), Transacted)
-            return None if former is None else former.services
+        def check(_former: Token | None) -> None:
+            if self._export_token(name) is not None and not force:
+                raise StateConflict(
+                    f"there is an export to {name}; change its services with --update, or its secret with --rotate."
+                    f" --force replaces it, which stops the link until {name} imports the new invitation"
+                )
 
-        return Invitation(self.own_name, reachable, secret, await update(self._node, call, attempt))
+        replaced, former = await create_token(self._node, call, token, ("export", name, services), check)
+        return Invitation(self.own_name, reachable, secret, None if former is None else former.services, replaced)
 
     async def update_export(self, call: CallContext, name: str, prefixes: Sequence[str]) -> tuple[str, ...] | None:
         """Change what region ``name`` may read, and keep its secret. Returns the former prefixes; None for a retry."""
@@ -139,7 +147,7 @@ class RegionService:
                 raise NotFound(f"there is no export to {name} that could be updated")
             # Without the condition, this could bring back a secret that was revoked in the meantime.
             step = self._put(replace(former, services=services), updated_by=_actor_of(call))
-            await commit(self._node, call, optimistic([step], [_unchanged(former.id, former)]), Transacted, key)
+            await commit(self._node, call, optimistic([step], [unchanged(former.id, former)]), Transacted, key)
             return former.services
 
         return await update(self._node, call, attempt)
@@ -184,7 +192,7 @@ class RegionService:
                 raise NotFound(f"there is no export to {name} whose secret could be rotated")
             digests = former.digests[0] + digest_of(secret.encode())
             step = self._put(replace(former, digest=digests), rotated_by=_actor_of(call))
-            await commit(self._node, call, optimistic([step], [_unchanged(former.id, former)]), Transacted)
+            await commit(self._node, call, optimistic([step], [unchanged(former.id, former)]), Transacted)
             return former.services
 
         prefixes = await update(self._node, call, attempt)
@@ -198,7 +206,7 @@ class RegionService:
         call = CallContext(Deadline(FINISH_ROTATION_MS, extension_ms_max=JOB_EXTENSION_MS_MAX))
         step = self._put(replace(token, digest=presented.digest))
         with suppress(Outdated, ArtemisError):  # the importer's next request tries again
-            await commit(self._node, call, optimistic([step], [_unchanged(token.id, token)]), Transacted)
+            await commit(self._node, call, optimistic([step], [unchanged(token.id, token)]), Transacted)
 
     async def unexport(self, call: CallContext, name: str) -> bool:
         """Delete the export to region ``name``. Returns whether there was one."""
@@ -214,7 +222,7 @@ class RegionService:
                 await commit(
                     self._node,
                     call,
-                    optimistic([DeleteToken(token.id)], [_unchanged(token.id, token)]),
+                    optimistic([DeleteToken(token.id)], [unchanged(token.id, token)]),
                     Transacted,
                     key,
                 )
@@ -338,11 +346,6 @@ class RegionService:
 
 def _actor_of(call: CallContext) -> Actor | None:
     return None if call.principal is None else call.principal.actor
-
-
-def _unchanged(token_id: str, token: Token | None) -> TokenIs:
-    """The condition that a token is still the one that was read, or still missing."""
-    return TokenIs(token_id, None) if token is None else TokenIs(token_id, token.digest, token.services)
 
 
 def _check_secret(secret: str) -> None:

@@ -15,10 +15,11 @@ from artemis.api.service.errors import NotFound
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer
 from artemis.api.service.teams.usage import QuotaUsage, account_of, owner_of, share_warning, usage_of, used_ratios
+from artemis.api.service.teams.validation import require_nothing_lost
 from artemis.api.service.teams.visibility import TeamVisibility
 from artemis.api.service.text import share_text, shown
 from artemis.api.service.writes.commit import commit, existed, optimistic, update
-from artemis.api.service.writes.retries import idempotency_key
+from artemis.api.service.writes.retries import earlier_result, idempotency_key
 from artemis.model import canonical
 from artemis.outcomes import QuotaName, Transacted
 from artemis.ownership import ObjectIs, ObjectRef, version_of
@@ -145,8 +146,12 @@ class TeamService:
 
     # Writing
 
-    async def set(self, call: CallContext, team: Team) -> TeamChange:
-        """Store a team in place of the one with its name. If it has no names, change only the share of that team."""
+    async def set(self, call: CallContext, team: Team, *, names_share: bool = True, force: bool = False) -> TeamChange:
+        """Store a team in place of the one with its name. If it has no names, change only the share of that team.
+
+        ``names_share``: the request has a share, or says that there is none. ``force``: the team may lose what the
+        request omits.
+        """
         call.describe = lambda: {"team": team.name}
         key = idempotency_key(call.request_id, ("set-team", team))
         ref = ObjectRef("team", name=team.name)
@@ -159,6 +164,8 @@ class TeamService:
                     raise NotFound(f"there is no team {shown(team.name)}; to create it, name its services or keys")
                 stored = replace(former, share=team.share)
             call.describe = lambda: _audit_details(stored)
+            if former is not None and not force and earlier_result(self._node, key) is None:
+                require_nothing_lost(former, stored, names_share)
             transaction = optimistic([EditTeams((stored,))], [ObjectIs(ref, version_of(ref, registry))])
             return TeamChange(existed(await commit(self._node, call, transaction, Transacted, key)), stored, former)
 

@@ -61,7 +61,7 @@ SCRIPT = """
 0 kv restore config/ --to 1h --dry-run
 0 kv purge config/limit
 0 kv import keys.json
-0 team set shop --service orders --keys config/ --share 10%
+0 team set shop --service orders* --keys config/ --share 10%
 0 team list
 0 team show shop
 0 export --format toml > all.toml
@@ -83,24 +83,24 @@ SCRIPT = """
 0 primary disable orders
 0 snapshot save saved.backup
 0 snapshot inspect saved.backup
-0 token create orders --right register --service orders
+0 token create orders --right register --service orders*
 0 token update orders --days 30
 0 token rotate orders
 0 token list
 0 token delete orders
 2 issuer add corp --url http://127.0.0.1:1 --audience artemis
 0 issuer list
-0 issuer remove corp
+1 issuer remove corp
 0 whoami
 0 debug debug.tar.gz
 0 config print
 1 xds-bootstrap
 0 config reload
-0 region export us --service orders > us.invitation
+0 region export us --service orders* > us.invitation
 0 region list
 2 region import us.invitation
 0 region unexport us
-0 region remove eu
+1 region remove eu
 0 failover list
 2 failover set orders --to eu --reason test
 0 failover unset orders

@@ -317,7 +317,7 @@ def test_tokens_audit_and_reports_are_those_of_the_node(cluster: Cluster, both: 
 def test_a_token_that_another_node_deletes_or_replaces_ends_its_calls_at_every_worker(
     cluster: Cluster, both: list[Connection], service: str, how: str
 ) -> None:
-    token = b'{"id":"watcher","right":"read"}'
+    token = b'{"id":"watcher","right":"read","force":true}'
     secret = json_of(both[0].ask(post("/api/tokens/create", token, admin(cluster))))["token"]
     bearer, watch = f"authorization: Bearer {secret}", f"/api/watch?services={service}&since=now"
     with ExitStack() as stack:

@@ -46,7 +46,7 @@ def test_the_commands_link_two_regions_and_fail_over_and_no_output_has_the_secre
     with region(tmp_path, "eu", "--readers=1") as exporter, region(tmp_path, "us", "--readers=1") as importer:
         eu, us = Operator(exporter, capsys), Operator(importer, capsys)
         eu("register", "orders", "db-1", "--url=http://10.0.0.1:80/")
-        text = eu("region", "export", "us", "--service=ord")
+        text = eu("region", "export", "us", "--service=ord*")
         invitation, eu.printed = json.loads(text), ""
 
         file.write_text(json.dumps(invitation | {"ca": importer.ca_pem}))

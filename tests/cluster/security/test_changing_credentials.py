@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 TTL_MS = 12_000
 SHORT_TTL_MS = 4_000
-GRANTS = "--right register --read-service db --locks jobs/ --read-keys config/"
+GRANTS = "--right register --read-service db* --locks jobs/ --read-keys config/"
 
 
 @pytest.fixture(
@@ -99,8 +99,8 @@ def test_applications_lose_nothing(cluster, artemis):
         provider = stack.enter_context(Provider())
         root = stack.enter_context(ArtemisClient(urls(cluster), token_file=cluster.directory / "root"))
         artemis(f"issuer add k8s --url {provider.url} --audience artemis")
-        artemis(f"token create pod --issuer k8s --claim sub=pod --service pod {GRANTS}")
-        shop = Application(stack, cluster, "shop", artemis(f"token create shop --service shop {GRANTS}").out)
+        artemis(f"token create pod --issuer k8s --claim sub=pod --service pod* {GRANTS}")
+        shop = Application(stack, cluster, "shop", artemis(f"token create shop --service shop* {GRANTS}").out)
         pod = Application(stack, cluster, "pod", provider.issue(20, padding="x" * 5_000))
         pod.give(provider.issue(600, padding="x" * 5_000))
         numbers = count(1)
@@ -120,7 +120,7 @@ def test_applications_lose_nothing(cluster, artemis):
             assert (shop.lock.held, pod.lock.held, claims()) == (True, True, first_claims)
 
         for name in ("shop", "pod"):
-            artemis(f"token update {name} --service {name} --service cart")
+            artemis(f"token update {name} --service {name}* --service cart*")
         verify()
 
         shop.give(artemis("token rotate shop --overlap 3s").out)
@@ -188,8 +188,8 @@ def test_a_watch_ends_with_its_jwt(cluster, artemis):
 
 def test_the_commands_say_what_they_did(artemis, tmp_path):
     team, keys = tmp_path / "team", tmp_path / "keys.json"
-    team.write_text(artemis("token create team --right operate --service a --write-keys team/ --days 30").out)
-    assert "no longer has --service a." in artemis("token update team --service b --exact-service pay").err
+    team.write_text(artemis("token create team --right operate --service a* --write-keys team/ --days 30").out)
+    assert "no longer has --service a." in artemis("token update team --service b* --exact-service pay").err
     assert "needs a unit" in artemis("token rotate team --overlap 24", 2).err
     assert "still expires" in artemis("token rotate team").err
     artemis("token update team --unset days --unset service")
@@ -198,7 +198,7 @@ def test_the_commands_say_what_they_did(artemis, tmp_path):
     assert row.split()[:5] == ["team", "secret", "operate", "pay", "-"]
     assert artemis("token list --creators").out.split()[-3:] == ["root"] * 3
     assert "may now change all services" in artemis("token update team --unset exact-service").err
-    assert "warning: No access was revoked" in artemis("token delete Team").err
+    assert "Did you mean team?" in artemis("token delete Team", 1).err
 
     for key in ("team/a", "other/a"):
         artemis(f"kv put {key} 1")
@@ -211,7 +211,8 @@ def test_the_commands_say_what_they_did(artemis, tmp_path):
     assert "is not a JSON Web Key Set" in artemis(add, 2).err
     keys.write_bytes(BOM_UTF8 + json.dumps({"keys": [jwk("k1")]}, indent=1).replace("\n", "\r\n").encode())
     artemis(add)
-    assert "not a wildcard" in artemis("token create tags --issuer fixed --claim ref=v* --right read").err
+    assert "not a list or a pattern" in artemis("token create tags --issuer fixed --claim ref=v* --right read", 2).err
+    artemis("token create tags --issuer fixed --claim ref=v* --right read --force")
     assert "urn:fixed" in artemis("issuer list").out
     assert artemis("issuer remove fixed").err.splitlines()[0].endswith(": tags")
     assert "cannot be reached" in artemis("issuer add wrong --url http://127.0.0.1:1 --audience a", 2).err
@@ -221,7 +222,7 @@ def test_status_names_outdated_credentials_whichever_process_gets_them(cluster, 
     with Provider() as provider, ExitStack() as stack:
         artemis(f"issuer add pods --url {provider.url} --audience artemis")
         former = artemis("token create batch --right read").out.strip()
-        updated = Application(stack, cluster, "cron", artemis(f"token create cron --service cron {GRANTS}").out)
+        updated = Application(stack, cluster, "cron", artemis(f"token create cron --service cron* {GRANTS}").out)
         updated.give(artemis("token rotate cron --overlap 8s").out)
         artemis("token rotate batch --overlap 4s")
         expired = provider.issue(-1, sub="stuck-pod")
@@ -242,7 +243,7 @@ def test_short_leases_outlast_an_issuer_that_withdraws_a_key_and_hangs(cluster, 
         provider, may_respond = stack.enter_context(Provider()), threading.Event()
         stack.callback(may_respond.set)
         artemis(f"issuer add hanging --url {provider.url} --audience artemis")
-        artemis(f"token create job --issuer hanging --claim sub=pod --service job {GRANTS}")
+        artemis(f"token create job --issuer hanging --claim sub=pod --service job* {GRANTS} --force")
         path, withdrawn = cluster.directory / "job.token", provider.issue(600)
         path.write_text(withdrawn)
         until(lambda: statuses(cluster, withdrawn) == {200})

@@ -79,7 +79,7 @@ def test_runaway_teams_do_not_disturb_a_deploy(tmp_path):
         for team in RUNAWAYS:
             share = {"instances": "0.5%", "checks": "0.1%", "probes": "0.1%"}.get(team, "20%")
             assert run(cluster, f"team set {team} --service {team}- --keys {team}/ --share {share}") == 0
-        assert run(cluster, "team set shop --service shop --keys config/shop/ --share 20%") == 0
+        assert run(cluster, "team set shop --service shop* --keys config/shop/ --share 20%") == 0
         client.register(Instance(service_id="instances-api", instance_id="old", url=f"http://{HOST}:1/"), ttl_ms=10_000)
         (old,) = http.get("/api/instances?service=instances-api").json()["instances"]
 

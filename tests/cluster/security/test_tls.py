@@ -158,7 +158,7 @@ def test_a_secure_cluster_from_the_files_of_one_command(tmp_path: Path, capsys: 
         own = f"--token-file={home / 'n1' / 'data' / 'admin-token'}"
         admin = ["token", f"--server={urls[0]}", f"--cacert={home / 'ca.pem'}", own]
         deadline = time.monotonic() + 30
-        while tools.main([*admin, "create", "ci", "--right=register", "--service=ord"]):
+        while tools.main([*admin, "create", "ci", "--right=register", "--service=ord*"]):
             assert time.monotonic() < deadline
         token = capsys.readouterr().out.split()[-1]
         ca = str(home / "ca.pem")

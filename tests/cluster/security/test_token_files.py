@@ -56,7 +56,7 @@ def test_a_lock_survives_a_new_secret_for_its_token(cluster, tmp_path):
     with ArtemisClient([cluster.addresses["n1"].url], token_file=path) as client:
         with client.lock("other", ttl_ms=6000) as lock:
             with client._parts.runtime.lock:  # the client sees the refusal only after the file has changed
-                path.write_text(new_token(cluster, "replaced"))
+                path.write_text(new_token(cluster, "replaced", force=True))
             wait_for_renewals(lock)
 
 

@@ -92,7 +92,7 @@ def test_the_stated_outage_follows_from_the_lifetime_of_a_pod_token():
 
 
 def test_only_a_push_to_the_branch_of_the_repository_matches(site):
-    site.run(command("token create ci"))
+    site.run(command("token create ci") + " --force")
     assert site.registers("shop-web", job())
     for other in (
         job("pull_request", "refs/pull/7/merge"),
@@ -173,7 +173,7 @@ def has_processes(group):
 
 @pytest.mark.needs("bash", "curl", "jq", "ps")
 def test_a_job_keeps_its_lock_beyond_its_first_jwt(site, tmp_path):
-    site.run(command("token create ci"))
+    site.run(command("token create ci") + " --force")
     file, issued, expiries, intact = tmp_path / "artemis.jwt", [], [], []
     faults = [(503, "down"), (200, ""), (200, "{}"), (200, '{"value": "cut'), (200, '{"value": ""}')]
 

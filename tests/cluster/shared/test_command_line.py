@@ -182,7 +182,7 @@ def test_an_unknown_outcome_names_the_request_id_and_repeating_it_changes_nothin
 ) -> None:
     with Silent() as url:
         done = artemis(f"register {service} a --port 80 --server {url} --timeout 300ms --json")
-        without_id = artemis(f"token create {service} --right read --server {url} --timeout 300ms")
+        without_id = artemis(f"token update {service} --right read --server {url} --timeout 300ms")
     told = json.loads(done.err)
     assert (done.code, told["code"], told["definite"]) == (5, "unknown-outcome", False)
     assert (without_id.code, "to find out, repeat the command" in without_id.err) == (5, True)

@@ -28,4 +28,4 @@ def artemis(*arguments):
 
 
 def new_token(name, service_id):
-    return artemis("token", "create", f"{NAME}-{name}", "--right=register", f"--service={service_id}")
+    return artemis("token", "create", f"{NAME}-{name}", "--right=register", f"--service={service_id}*")

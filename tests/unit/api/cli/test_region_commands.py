@@ -131,26 +131,26 @@ def test_an_error_begins_with_its_cause(artemis):
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("prefix", ["orders,vault", " orders", "ault", "stock@eu"])
+@pytest.mark.parametrize("prefix", [" orders", "ault", "stock@eu"])
 def test_an_export_warns_of_a_prefix_that_matches_nothing(artemis, prefix):
-    printed = artemis(f"region export ap --service VAU --service '{prefix}'")
+    printed = artemis(f"region export ap --service VAU* --service '{prefix}*'")
     assert printed.count("warning:") == 1
     assert f"No service begins with {prefix!r} now." in printed
 
 
-@pytest.mark.parametrize("flag", ["", "--update"])
+@pytest.mark.parametrize("flag", ["--force", "--update"])
 def test_widening_an_export_says_what_it_adds(artemis, flag):
-    assert "widened" not in artemis("region export ap --service orders")
-    printed = artemis(f"region export ap --service orders --service v {flag}")
+    assert "widened" not in artemis("region export ap --service orders*")
+    printed = artemis(f"region export ap --service orders* --service v* {flag}")
     assert "was widened from orders* to orders*,v*. That adds 1 service: vault." in printed
-    assert "widened" not in artemis(f"region export ap --service vault {flag}")
+    assert "widened" not in artemis(f"region export ap --service vault* {flag}")
     printed = artemis(f"region export ap --all {flag}")  # stock exists only as an import and in failover
     assert "was widened from vault* to all services. That adds 1 service: orders." in printed
     assert "widened" not in artemis(f"region export ap --all {flag}")
 
 
 def test_a_rotation_prints_only_a_secret_and_is_listed(artemis):
-    artemis("region export ap --service orders --url https://eu.test")
+    artemis("region export ap --service orders* --url https://eu.test")
     assert '"urls": []' in artemis("region export ap --rotate")
     assert "ap      orders*\nap has not used the new secret yet" in artemis("region list")
     assert "changes only the secret" in artemis("region export ap --rotate --all", code=2)

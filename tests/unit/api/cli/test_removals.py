@@ -152,17 +152,19 @@ def test_nothing_is_said_if_nothing_durable_is_lost(site):
         "rule set db canary default=1 --reason r",
         "pull-out db db-1 --reason r",
         "failover set db --to eu",
-        "region export us --service a",
-        "region export us --service a --service b --update",
-        "token create shop --right register --service Shop --days 3",
+        "region export us --service a* --force",
+        "region export us --service a* --service b* --update",
+        "token create shop --right register --service Shop* --days 3 --force",
     ):
         assert_silent(site, line)
         if line != "unregister db db-1":
             assert_silent(site, line)
     for line in ("rule delete db canary --reason r", "bring-back db db-1 --reason r", "failover unset db"):
         assert_silent(site, f"{line} --dry-run")
-    for line in ("failover unset other", "token delete other", "issuer remove other", "primary disable db"):
+    for line in ("failover unset other", "primary disable db"):
         assert_silent(site, line)
+    for line in ("token delete other", "issuer remove other"):
+        assert_silent(site, line, 1)
     assert_silent(site, f"{DB} --check tcp=192.0.2.1:1", 1)
 
 
@@ -421,13 +423,13 @@ def test_a_failover_policy_is_restored(site, policy):
     assert_restores(site, f"failover set {policy.split()[0]} --to ap", policies)
 
 
-@pytest.mark.parametrize("services", ["--all", "--service a --service 'b*'"])
+@pytest.mark.parametrize("services", ["--all", "--service a* --service 'b*'"])
 def test_an_export_is_restored(site, services):
     def exports(site):
         return site.get("regions")["exports"]
 
     site.run(f"region export us {services} --url http://127.0.0.1:1")
-    assert_restores(site, "region export us --service c --update", exports)
+    assert_restores(site, "region export us --service c* --update", exports)
     for line in ("region unexport us", "token delete export-us"):
         before = exports(site)
         (step,) = steps_in(stderr_of(site, line))
@@ -450,8 +452,8 @@ def test_an_import_is_restored(site):
 @pytest.mark.parametrize(
     "flags",
     [
-        "--right operate --service a --exact-service b --read-service c --days 30",
-        "--read-keys '*' --write-keys 'a b/' --locks 'x**' --certificate",
+        "--right operate --service a* --exact-service b --read-service c* --days 30",
+        "--read-keys '*' --write-keys 'a b/' --locks 'x**' --certificate --force",
         "--right read --issuer corp --claim groups=a=b --claim sub=-c",
     ],
 )
@@ -463,7 +465,7 @@ def test_a_token_is_restored(site, monkeypatch, flags):
     site.post("issuers/add", **issuer("corp"))
     site.run(f"token create shop {flags}")
     secret = site.stdout.strip() or "no secret"
-    for line in ("token delete shop", "token create shop --right admin"):
+    for line in ("token delete shop", "token create shop --right admin --force"):
         assert secret not in assert_restores(site, line, tokens)
 
 
@@ -475,7 +477,7 @@ def test_an_issuer_is_restored(site):
     add = "issuer add corp --url urn:test --jwks-file JWKS_FILE --audience a"
     for _ in range(2):
         assert_silent(site, f"{add} --audience 'b c' --name-claim email")
-    assert_restores(site, add, issuers)
+    assert_restores(site, f"{add} --force", issuers)
     assert_restores(site, "issuer remove corp", issuers)
 
 

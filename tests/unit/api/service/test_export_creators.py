@@ -8,7 +8,7 @@ from artemis.commands import decode_entry
 from tests.support.access import bearer
 from tests.support.applying import Site
 
-EXPORT = "region export us --service a --url http://127.0.0.1:1"
+EXPORT = "region export us --service a* --url http://127.0.0.1:1"
 
 
 @pytest.fixture
@@ -52,6 +52,6 @@ def test_an_export_keeps_its_authors_through_every_change(site):
     assert authors(site) == ["ann", "bob", "-"]
     rotate_fully(site, "cat", invitation)
     assert authors(site) == ["ann", "bob", "cat"]
-    run_as(site, "dan", EXPORT)
+    run_as(site, "dan", f"{EXPORT} --force")
     assert authors(site) == ["dan", "-", "-"]
     assert all(map(decode_entry, site.cluster.log))

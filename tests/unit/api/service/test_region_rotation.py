@@ -70,7 +70,7 @@ def test_rotating_again_replaces_only_the_secret_that_was_not_used(world):
     ("path", "body", "still_work"),
     [
         ("regions/export", {"name": "us", "services": ["a"], "update": True}, True),
-        ("regions/export", {"name": "us", "services": ["a"]}, False),
+        ("regions/export", {"name": "us", "services": ["a"], "force": True}, False),
         ("regions/unexport", {"name": "us"}, False),
         ("tokens/delete", {"id": "export-us"}, False),
     ],

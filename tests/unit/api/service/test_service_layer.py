@@ -137,7 +137,10 @@ async def test_an_update_is_planned_again_after_another_write_came_in_between():
 
 async def test_a_write_of_a_token_says_whether_it_existed():
     tokens = layer_of(LoopbackCluster()["n1"]).tokens
-    assert [(await tokens.create(call(), "shop", {"right": "read"})).existed for _ in range(2)] == [False, True]
+    assert [(await tokens.create(call(), "shop", {"right": "read"}, force=True)).existed for _ in range(2)] == [
+        False,
+        True,
+    ]
     assert [await tokens.delete(call(), "shop") for _ in range(2)] == [True, False]
 
 
