@@ -50,6 +50,11 @@ def pem_problem(data: bytes) -> str | None:
     return None
 
 
+def has_windows_line_end(value: str) -> bool:
+    """Whether a value is one line with the carriage return that a shell keeps from a file with Windows line endings."""
+    return value.endswith("\r") and "\n" not in value
+
+
 def env_file_warning(name: str, value: str) -> str | None:
     """Return a warning if a variable seems to have the syntax of an env file in it. It never shows the value.
 

@@ -20,6 +20,7 @@ from artemis.api.bridge.eureka import EurekaAdapter
 from artemis.api.bridge.http import Http, TokenFile
 from artemis.api.bridge.java import JavaAdapter
 from artemis.api.bridge.settings import Settings, Status
+from artemis.api.file_reading import read_file
 from artemis.api.mirror.probes import serve_probes
 from artemis.api.mirror.signals import stop_event
 from artemis.client import AsyncArtemisClient, InvalidInput
@@ -90,7 +91,7 @@ def _auth(urls: Sequence[httpx.URL], credentials: OldCredentials) -> httpx.Auth 
 def _read_password(path: Path) -> str:
     """Return the password in a file. Raises ``OSError`` or ``ValueError``, which both name the file."""
     try:
-        return decode_text(path.read_bytes()).rstrip("\n")
+        return decode_text(read_file(path)).rstrip("\n")
     except ValueError as exc:
         raise ValueError(f"{path}: {exc}") from exc
 

@@ -13,6 +13,7 @@ from typing import IO
 import msgspec
 
 from artemis.api.cli.output import EXIT_USAGE, CommandError
+from artemis.api.file_reading import PEM_BYTES_MAX, read_file
 from artemis.text_files import decode_text
 
 VERSION = 1
@@ -35,7 +36,7 @@ class Invitation(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 def certificates_in(path: Path) -> str:
     """The certificates in a PEM file, without anything else that it holds, such as a private key."""
-    found = _CERTIFICATE.findall(path.read_bytes())
+    found = _CERTIFICATE.findall(read_file(path, PEM_BYTES_MAX))
     return "".join(each.decode("ascii").replace("\r", "") + "\n" for each in found)
 
 

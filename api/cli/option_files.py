@@ -7,10 +7,9 @@ from pathlib import Path
 from typing import TypeVar
 
 from artemis.api.cli.output import EXIT_USAGE, CommandError
+from artemis.api.file_reading import read_file
 from artemis.errors import InvalidInput
 from artemis.text_files import decode_text
-
-FILE_BYTES_MAX = 1024 * 1024
 
 T = TypeVar("T")
 
@@ -18,11 +17,7 @@ T = TypeVar("T")
 def read_option_file(option: str, path: Path, parse: Callable[[str], T]) -> T:
     """Parse the text file of an option. Raises ``CommandError``."""
     try:
-        with path.open("rb") as file:
-            content = file.read(FILE_BYTES_MAX + 1)
-        if len(content) > FILE_BYTES_MAX:
-            raise ValueError("is too large")
-        return parse(decode_text(content))
+        return parse(decode_text(read_file(path)))
     except OSError as exc:
         problem = exc.strerror
     except InvalidInput as exc:

@@ -15,11 +15,17 @@ from typing import BinaryIO
 import click
 
 from artemis.api.cli.output import EXIT_USAGE, CommandError
+from artemis.api.file_reading import read_stream
 from artemis.byte_source import ByteSource
 
 STANDARD = "-"
 FILE_OR_DASH = click.Path(dir_okay=False, allow_dash=True)
 """Yields a string, because ``Path`` would turn ``./-`` into ``-``."""
+
+
+def input_name(file: str) -> str:
+    """Return what messages call a file that is read."""
+    return "standard input" if file == STANDARD else file
 
 
 def output_name(file: str) -> str:
@@ -38,11 +44,23 @@ def binary_stdout() -> BinaryIO:
     return stream
 
 
+def read_input(file: str, bytes_max: int) -> bytes:
+    """Return the content of a file, or of standard input. Raises ``CommandError``."""
+    if file == STANDARD and sys.stdin is None:
+        raise CommandError("standard input is closed", EXIT_USAGE)
+    try:
+        with click.open_file(file, "rb") as stream:
+            return read_stream(stream, bytes_max)
+    except OSError as exc:
+        raise CommandError(f"{input_name(file)}: cannot be read: {exc.strerror}", EXIT_USAGE) from exc
+
+
 @contextmanager
-def open_source(file: str, spool_dir: Path | None = None) -> Iterator[ByteSource]:
+def open_source(file: str, magic: bytes, spool_dir: Path | None = None) -> Iterator[ByteSource]:
     """Open a file for random access. Raises ``OSError``.
 
-    A pipe is first copied to an unnamed file in ``spool_dir``, so that it can be verified before it is decoded.
+    A pipe is first copied to an unnamed file in ``spool_dir``, so that it can be verified before it is decoded. If it
+    does not begin with ``magic``, only its beginning is copied, because it may be endless.
     """
     if file == STANDARD and sys.stdin is None:
         raise CommandError("standard input is closed", EXIT_USAGE)
@@ -54,7 +72,10 @@ def open_source(file: str, spool_dir: Path | None = None) -> Iterator[ByteSource
             if spool_dir is not None:
                 spool_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
             spool = stack.enter_context(tempfile.TemporaryFile(dir=spool_dir))
-            shutil.copyfileobj(stream, spool)
+            beginning = stream.read(len(magic))
+            spool.write(beginning)
+            if beginning == magic:
+                shutil.copyfileobj(stream, spool)
             spool.flush()
             stream = spool
         yield source_of(stream)

@@ -39,7 +39,14 @@ from artemis.api.cli.commands.watch import watch
 from artemis.api.cli.convert.command import convert_config
 from artemis.api.cli.extras import CannotRun
 from artemis.api.cli.options import CliGroup
-from artemis.api.cli.output import EXIT_INTERRUPTED, EXIT_USAGE, CommandError, error_line, to_command_error
+from artemis.api.cli.output import (
+    EXIT_INTERRUPTED,
+    EXIT_UNKNOWN,
+    EXIT_USAGE,
+    CommandError,
+    error_line,
+    to_command_error,
+)
 from artemis.api.cli.xds.command import xds_bootstrap
 from artemis.errors import ArtemisError
 
@@ -121,6 +128,8 @@ def main(args: Sequence[str] | None = None) -> int:
         error = exc
     except ArtemisError as exc:
         error = to_command_error(exc)
+    except MemoryError:  # as for a backup, whose size has no limit
+        error = CommandError("out of memory: the command needs more than this process may use", EXIT_UNKNOWN)
     # Parsing may have stopped before it reached --json, so look for that flag directly.
     own = given[: given.index("--")] if "--" in given else given
     print(error_line(PROGRAM, error, as_json="--json" in own), file=sys.stderr)  # noqa: T201

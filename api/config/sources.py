@@ -16,6 +16,8 @@ from artemis.api.config.permissions import read_failure
 from artemis.api.config.rules import check, check_data_dir, read_secrets
 from artemis.api.config.settings import Config
 from artemis.api.config.table import ENV_PREFIX, ConfigError, ExplicitValue, build_struct, flatten, quote, settings
+from artemis.api.file_reading import read_file
+from artemis.api.parse_limits import ParseBudget
 from artemis.text_files import decode_text, env_file_warning
 
 
@@ -128,7 +130,8 @@ def _check_variable(name: str, value: str) -> None:
 
 def _from_file(path: Path) -> Iterator[tuple[str, ExplicitValue]]:
     try:
-        content = decode_text(path.read_bytes())
+        content = decode_text(read_file(path))
+        ParseBudget().check_toml(content)
         document = tomllib.loads(_without_overridden_default(content))
     except OSError as exc:
         raise ConfigError(f"{path}: {read_failure(path, exc)}") from exc

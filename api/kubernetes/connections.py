@@ -14,6 +14,7 @@ from yaml import YAMLError
 
 from artemis.api.kubernetes import kubeconfig
 from artemis.api.kubernetes.api_server import ApiServer
+from artemis.api.parse_limits import LimitExceeded
 
 
 def _source_name(path: Path | None, listed: str, *, in_cluster: bool) -> str:
@@ -44,7 +45,7 @@ def api_server(path: Path | None, context: str | None, *, in_cluster: bool) -> A
                 raise ConfigError("no such file")
             target = kubeconfig.from_files(paths, context)
         return ApiServer(kubeconfig.http_client(target))
-    except (ConfigError, OSError, ImportError) as exc:  # a SOCKS proxy needs another package
+    except (ConfigError, LimitExceeded, OSError, ImportError) as exc:  # a SOCKS proxy needs another package
         raise click.UsageError(f"{source}: {exc}") from exc
     except KeyError as exc:
         raise click.UsageError(f"{source}: {exc} is missing") from exc

@@ -20,6 +20,8 @@ import httpx2
 import msgspec
 from lightkube import ConfigError
 
+from artemis.api.file_reading import PEM_BYTES_MAX, read_file
+
 API_VERSIONS = tuple(f"client.authentication.k8s.io/{version}" for version in ("v1", "v1beta1", "v1alpha1"))
 TIMEOUT_S = 30.0
 KILL_S = 5.0
@@ -165,7 +167,7 @@ class CredentialPlugin(httpx2.Auth):
 def _cluster_info(cluster: Mapping[str, Any]) -> dict[str, object]:
     info = {field: cluster[field] for field in _CLUSTER_FIELDS if field in cluster}
     if path := cluster.get("certificate-authority"):
-        info["certificate-authority-data"] = base64.b64encode(Path(path).read_bytes()).decode()
+        info["certificate-authority-data"] = base64.b64encode(read_file(Path(path), PEM_BYTES_MAX)).decode()
     for each in cluster.get("extensions") or ():
         if each["name"] == _CLUSTER_EXTENSION:
             info["config"] = each["extension"]

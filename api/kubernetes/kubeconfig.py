@@ -18,10 +18,13 @@ import yaml
 from lightkube import ConfigError, KubeConfig, SingleConfig
 from lightkube.config.client_adapter import user_auth, verify_cluster
 
+from artemis.api.file_reading import read_file
 from artemis.api.kubernetes.credential_plugin import CredentialPlugin, PluginConfig
 from artemis.api.yaml_loader import YamlLoader
 
 TIMEOUT = httpx2.Timeout(10.0)
+
+KUBECONFIG_BYTES_MAX = 16 * 1024 * 1024
 
 _SECTIONS = {"clusters": "cluster", "users": "user", "contexts": "context"}
 _FILE_FIELDS = ("certificate-authority", "client-certificate", "client-key", "tokenFile")
@@ -51,7 +54,7 @@ def from_files(paths: Sequence[Path], context: str | None) -> Target:
     """
     current = None
     merged: dict[str, dict[str, Json]] = {section: {} for section in _SECTIONS}
-    loaded = {path: yaml.load(path.read_bytes(), YamlLoader) for path in paths}
+    loaded = {path: yaml.load(read_file(path, KUBECONFIG_BYTES_MAX), YamlLoader) for path in paths}
     documents = {path: document for path, document in loaded.items() if document is not None}
     if not documents:
         raise ValueError("no content")

@@ -16,6 +16,7 @@ from artemis.api.cli.apply.formats import SUFFIXES, Document
 from artemis.api.cli.apply.references import generated_variables
 from artemis.api.cli.apply.scanning import stable_scan
 from artemis.api.cli.apply.validation import INVALID, Validator, is_null
+from artemis.api.parse_limits import ParseBudget
 from artemis.api.service.declarative.definitions import OBJECTS_MAX, SECTIONS, Definition, File, label_of
 from artemis.ownership import ObjectRef
 from artemis.text_files import decode_text, env_file_warning
@@ -78,6 +79,7 @@ class FileSet:
         self.errors = [FileError(str(path), None, "", message) for path, message in scan.errors.items()]
         self.warnings: list[FileError] = []
         self._environment = environment
+        self._budget = ParseBudget()
         self._checked_variables = set[str]()
         self._file_type = inspect.type_info(File)
         self._first_sources: dict[ObjectRef, Source] = {}
@@ -85,6 +87,8 @@ class FileSet:
             first_error = len(self.errors)
             self._parse(file, content.data)
             self.errors[first_error:] = sorted(self.errors[first_error:], key=lambda error: error.line or 0)
+            if self._budget.is_exceeded:
+                break
         if len(self.sources) > OBJECTS_MAX:
             message = f"a set may define {OBJECTS_MAX} objects, not {len(self.sources)}; split it into several sets"
             self.errors.append(FileError("", None, "", message))
@@ -111,7 +115,7 @@ class FileSet:
             return
         if not text.strip():
             self.blank.append(file)
-        documents, flaws = formats.parse(text, SUFFIXES[file.suffix.lower()])
+        documents, flaws = formats.parse(text, SUFFIXES[file.suffix.lower()], self._budget)
         self.errors += [FileError(str(file), flaw.line, _field_name(flaw.path), flaw.message) for flaw in flaws]
         defined_before = len(self.sources)
         for document in documents:

@@ -5,19 +5,18 @@ from __future__ import annotations
 import json
 import re
 import tomllib
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 import tomli_w
 import yaml
 
 from artemis.api.cli.apply.locations import Lines, Path, json_lines, toml_lines
+from artemis.api.parse_limits import LimitExceeded, ParseBudget, check_depth
 from artemis.api.yaml_loader import YamlLoader
 
 SUFFIXES = {".toml": "toml", ".yaml": "yaml", ".yml": "yaml", ".json": "json"}
-DEPTH_MAX = 20
-YAML_VALUES_MAX = 500_000
-"""Values in a YAML file after its aliases are expanded. A few lines of aliases can stand for billions."""
 
 _TAG = "tag:yaml.org,2002:"
 _UNTAGGED = "?"
@@ -49,13 +48,13 @@ class Document(NamedTuple):
 Parsed = tuple[list[Document], list[Flaw]]
 
 
-def parse(text: str, format_name: str) -> Parsed:
+def parse(text: str, format_name: str, budget: ParseBudget | None = None) -> Parsed:
     """The documents in a text, and its syntax errors and repeated keys."""
-    parsers: dict[str, Callable[[str], Parsed]] = {"toml": _parse_toml, "yaml": _parse_yaml, "json": _parse_json}
+    parsers = {"toml": _parse_toml, "yaml": _parse_yaml, "json": _parse_json}
     try:
-        documents, flaws = parsers[format_name](text)
-    except RecursionError:
-        return [], [Flaw(None, (), "is nested too deeply")]
+        documents, flaws = parsers[format_name](text, budget or ParseBudget())
+    except LimitExceeded as exc:
+        return [], [Flaw(None, (), str(exc))]
     except ValueError:  # Python limits the number of digits that ``int`` converts
         return [], [Flaw(None, (), "has a number with thousands of digits")]
     if not documents:
@@ -80,7 +79,8 @@ def _likely_cause(text: str, line: int | None, format_name: str) -> str:
     return ""
 
 
-def _parse_toml(text: str) -> Parsed:
+def _parse_toml(text: str, budget: ParseBudget) -> Parsed:
+    budget.check_toml(text)
     try:
         return [Document(tomllib.loads(text), toml_lines(text))], []
     except tomllib.TOMLDecodeError as exc:
@@ -93,7 +93,8 @@ def _parse_toml(text: str) -> Parsed:
         return [], [Flaw(line, () if key is None else (key[1] or key[2],), _lowered(message))]
 
 
-def _parse_json(text: str) -> Parsed:
+def _parse_json(text: str, budget: ParseBudget) -> Parsed:
+    budget.check_json(text)
     try:
         value = json.loads(text)
     except json.JSONDecodeError as exc:
@@ -114,23 +115,18 @@ class _Loader(YamlLoader):
         return str(super().resolve(kind, value, implicit))  # type: ignore[no-untyped-call]
 
 
-class _TooLarge(Exception):
-    pass
-
-
 class _YamlTree:
     """Turns the nodes of YAML documents into values."""
 
     def __init__(self) -> None:
         self.flaws: list[Flaw] = []
-        self._values = 0
 
     def document(self, node: yaml.Node) -> Document:
         lines: Lines = {(): node.start_mark.line + 1}
         return Document(self._value(node, (), lines), lines)
 
     def _value(self, node: yaml.Node, path: Path, lines: Lines) -> object:
-        self._count(len(path))
+        check_depth(len(path))  # aliases can nest deeper than the text does
         if node.tag not in (_UNTAGGED, f"{_TAG}str", f"{_TAG}seq", f"{_TAG}map"):
             tag = node.tag.replace(_TAG, "!!")
             advice = "; use value_base64" if tag == "!!binary" else "; put text that begins with ! in quotes"
@@ -150,36 +146,33 @@ class _YamlTree:
     def _entries(self, node: yaml.Node, path: Path, depth: int) -> dict[str, tuple[yaml.Node, yaml.Node]]:
         """The keys and values of a mapping, with those that it merges in with ``<<``. Its own take precedence."""
         own: dict[str, tuple[yaml.Node, yaml.Node]] = {}
-        merged: dict[str, tuple[yaml.Node, yaml.Node]] = {}
+        sources: list[yaml.Node] = []
+        check_depth(depth)
         for key, value in node.value:
-            self._count(depth)
             line = key.start_mark.line + 1
             if not isinstance(key, yaml.ScalarNode):
                 self.flaws.append(Flaw(line, path, "a name must be text; put a value that begins with { in quotes"))
             elif key.value == "<<" and key.tag == _UNTAGGED:
                 for source in _as_list(value):
                     if isinstance(source, yaml.MappingNode):
-                        merged = self._entries(source, path, depth + 1) | merged
+                        sources.append(source)
                     else:
                         self.flaws.append(Flaw(line, (*path, "<<"), "must be a mapping, or a list of mappings"))
             elif key.value in own:
                 self.flaws.append(_repeated((*path, key.value), line, own[key.value][0].start_mark.line + 1))
             else:
                 own[key.value] = key, value
+        merged: dict[str, tuple[yaml.Node, yaml.Node]] = {}
+        for source in reversed(sources):  # an earlier source takes precedence
+            merged |= self._entries(source, path, depth + 1)
         return merged | own
 
-    def _count(self, depth: int) -> None:
-        self._values += 1
-        if depth > DEPTH_MAX or self._values > YAML_VALUES_MAX:
-            raise _TooLarge
 
-
-def _parse_yaml(text: str) -> Parsed:
+def _parse_yaml(text: str, budget: ParseBudget) -> Parsed:
     tree = _YamlTree()
     try:
-        return [tree.document(node) for node in yaml.compose_all(text, _Loader)], tree.flaws
-    except _TooLarge:
-        return [], [Flaw(None, (), "is nested too deeply, or its aliases expand to too many values")]
+        nodes = yaml.compose_all(text, partial(_Loader, budget=budget))  # type: ignore[arg-type]
+        return [tree.document(node) for node in nodes], tree.flaws
     except yaml.MarkedYAMLError as exc:
         line = None if exc.problem_mark is None else exc.problem_mark.line + 1
         context = "" if exc.context_mark is None else f", {exc.context} in line {exc.context_mark.line + 1}"

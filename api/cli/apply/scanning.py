@@ -16,6 +16,7 @@ from typing import NamedTuple
 from artemis.api.cli.apply.formats import SUFFIXES
 
 FILE_BYTES_MAX = 16 * 1024 * 1024
+SET_BYTES_MAX = 32 * 1024 * 1024
 ENTRIES_MAX = 100_000
 """Limit on the files and directories in a scan, so that a mistyped path such as ``/`` fails quickly."""
 ATTEMPTS_MAX = 20
@@ -48,6 +49,7 @@ class Scan:
         self.empty_directories: list[Path] = []
         """Named directories without a file to apply, and subdirectories without any entry."""
         self._visited = set[Path]()
+        self._size_bytes = 0
         for path in paths:
             self._visit(path, is_named=True)
 
@@ -58,7 +60,7 @@ class Scan:
         return [path for path in mine | theirs if mine.get(path) != theirs.get(path)]
 
     def _visit(self, path: Path, *, is_named: bool = False) -> None:
-        if len(self._visited) > ENTRIES_MAX:
+        if len(self._visited) > ENTRIES_MAX or self._size_bytes > SET_BYTES_MAX:
             return
         try:
             real_path = path.resolve(strict=True)
@@ -99,8 +101,11 @@ class Scan:
         except OSError as exc:
             self.errors[file] = f"cannot be read: {exc.strerror}"
             return
+        self._size_bytes += len(data)
         if len(data) > FILE_BYTES_MAX:
             self.errors[file] = f"must have at most {FILE_BYTES_MAX} bytes"
+        elif self._size_bytes > SET_BYTES_MAX:
+            self.errors[file] = f"all files together must have at most {SET_BYTES_MAX} bytes"
         else:
             self.contents[file] = Content(data, status.st_ino, status.st_mtime_ns)
 

@@ -17,6 +17,8 @@ _YAML_NULLS = ("", "~", "null", "Null", "NULL")
 _DECIMAL = re.compile(r"[-+]?(0|[1-9][0-9]{0,30})")
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
 _PATTERNS = {r"\S": "must not be empty"}
+_SUGGESTIONS_MAX = 200
+"""Later errors get no suggestion, because the search for one is slow."""
 INVALID = object()
 """Stands for a value with an error."""
 
@@ -72,7 +74,8 @@ class Validator:
         meant = set[str]()
         for name, given in value.items():
             if name not in known:
-                similar = _similar(name, [each for each in known if each not in value])
+                is_early = len(self.errors) < _SUGGESTIONS_MAX
+                similar = _similar(name, [each for each in known if each not in value]) if is_early else ""
                 advice = f"did you mean {similar}?" if similar else f"the fields are {', '.join(known)}"
                 if path and name == "set":
                     advice = "it belongs at the top of the file"

@@ -6,14 +6,13 @@ import base64
 import json
 import sys
 from collections.abc import Iterator
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from artemis.api.cli.api_client import REQUEST_ID, connect, need_leader, read, warn_of_expiry, write
 from artemis.api.cli.commands.kv_impact import assess
-from artemis.api.cli.commands.kv_import import parse_export
+from artemis.api.cli.commands.kv_import import read_export
 from artemis.api.cli.commands.kv_versions import (
     KEY,
     NOT_UNDOABLE,
@@ -37,6 +36,7 @@ from artemis.api.cli.output import (
 )
 from artemis.api.cli.permissions import skip_denied_discovery
 from artemis.api.cli.progress import DELAY_S, progress_bar
+from artemis.api.cli.streams import FILE_OR_DASH, read_input
 from artemis.api.service.coordination import limits
 from artemis.api.service.text import counted
 from artemis.errors import ArtemisError
@@ -44,10 +44,8 @@ from artemis.errors import ArtemisError
 if TYPE_CHECKING:
     from artemis.client import KeyEntry, Put
 
-IMPORT_BYTES_MAX = 1 << 30
 STEP_OVERHEAD_BYTES = 64
 """Upper bound on the bytes that encoding adds to the key and value of one transaction step."""
-_INPUT = click.Path(path_type=Path, dir_okay=False, allow_dash=True)
 _EXPECTED_REVISION = click.option(
     "--expected-revision",
     metavar="REVISION",
@@ -85,7 +83,9 @@ def get(name: str, revision: int | None) -> None:
 @kv.command()
 @KEY
 @click.argument("value", required=False)
-@click.option("--file", metavar="PATH", type=_INPUT, help="Take the value from this file, unchanged; - for stdin.")
+@click.option(
+    "--file", metavar="PATH", type=FILE_OR_DASH, help="Take the value from this file, unchanged; - for stdin."
+)
 @click.option(
     "--from-revision",
     metavar="REVISION",
@@ -98,7 +98,7 @@ def get(name: str, revision: int | None) -> None:
 def put(
     name: str,
     value: str | None,
-    file: Path | None,
+    file: str | None,
     from_revision: int | None,
     flags: int | None,
     expected_revision: int | None,
@@ -111,7 +111,7 @@ def put(
     if [value, file, from_revision].count(None) != 2:
         raise CommandError("give either VALUE or --file or --from-revision", EXIT_USAGE)
     if file is not None:
-        data = _read_input(file, limits.KEY_VALUE_BYTES_MAX)
+        data = read_input(file, limits.KEY_VALUE_BYTES_MAX)
     elif value is not None:
         if value == "-":
             warn("The value is the character -. Unlike consul kv put, this does not read stdin; use --file - for that.")
@@ -259,21 +259,16 @@ def export(prefix: str, from_backup: str | None) -> None:
 
 
 @kv.command("import")
-@click.argument("file", type=_INPUT)
-def import_keys(file: Path) -> None:
+@click.argument("file", type=FILE_OR_DASH)
+def import_keys(file: str) -> None:
     """Write the keys in FILE, from artemis kv export or consul kv export; - for stdin.
 
     The whole file is checked first. Other keys stay. A large file takes several transactions.
 
     Example: artemis kv import keys.json
     """
-    data = _read_input(file, IMPORT_BYTES_MAX)
     with progress_bar("Checking", is_measured=False, delay_s=DELAY_S):
-        try:
-            steps, warnings, valueless = parse_export(data)
-        except ValueError as exc:
-            raise CommandError(f"{file}: {exc}", EXIT_USAGE) from exc
-        del data
+        steps, warnings, valueless = read_export(file)
         batches = list(_batches(steps))
         impact = assess(batches, valueless)
     for warning in warnings:
@@ -321,17 +316,6 @@ def _existing_entry(key: str, revision: int | None) -> KeyEntry:
         message = f"there is no key {key!r}" if revision is None else f"there was no key {key!r} at revision {revision}"
         raise CommandError(message, code="not-found")
     return entry
-
-
-def _read_input(path: Path, bytes_max: int) -> bytes:
-    try:
-        with click.open_file(str(path), "rb") as file:
-            data: bytes = file.read(bytes_max + 1)
-    except OSError as exc:
-        raise CommandError(f"{path}: cannot be read: {exc.strerror}", EXIT_USAGE) from exc
-    if len(data) > bytes_max:
-        raise CommandError(f"{path}: must have at most {bytes_max} bytes", EXIT_USAGE)
-    return data
 
 
 def _batches(steps: list[Put]) -> Iterator[list[Put]]:

@@ -6,12 +6,16 @@ import base64
 import json
 from typing import TYPE_CHECKING, NamedTuple
 
+from artemis.api.cli.output import EXIT_USAGE, CommandError
+from artemis.api.cli.streams import input_name, read_input
 from artemis.api.service.coordination import limits
 from artemis.errors import InvalidInput
 from artemis.text_files import decode_text
 
 if TYPE_CHECKING:
     from artemis.client import Put
+
+IMPORT_BYTES_MAX = 1 << 30
 
 _SCOPES = ("partition", "namespace")
 _INDEXES = ("createindex", "modifyindex", "lockindex")
@@ -27,6 +31,20 @@ class _Entry(NamedTuple):
     has_value: bool
 
 
+def read_export(file: str) -> tuple[list[Put], list[str], set[str]]:
+    """Read and parse a file, or standard input. Raises ``CommandError``."""
+    try:
+        return parse_export(read_input(file, IMPORT_BYTES_MAX))
+    except ValueError as exc:
+        problem = str(exc)
+    except MemoryError:  # the size limit is for the largest quotas, which need a large machine
+        problem = (
+            f"does not fit in memory: a file may have {IMPORT_BYTES_MAX} bytes, and takes about four times its size; "
+            "split it by prefix"
+        )
+    raise CommandError(f"{input_name(file)}: {problem}", EXIT_USAGE)
+
+
 def parse_export(data: bytes) -> tuple[list[Put], list[str], set[str]]:
     """Return the writes in a file, warnings about what they do not preserve, and the keys that have no value in it.
 
@@ -35,7 +53,7 @@ def parse_export(data: bytes) -> tuple[list[Put], list[str], set[str]]:
     try:
         rows = json.loads(decode_text(data))
     except RecursionError as exc:
-        raise ValueError("is nested too deeply") from exc
+        raise ValueError("is nested too deeply: the limit is 2 levels, a list of objects") from exc
     if not isinstance(rows, list | None):  # Go writes an empty list as null
         raise ValueError("must be a JSON list of objects with key and value")
     entries: list[_Entry] = []

@@ -29,7 +29,15 @@ from artemis.api.cli.output import (
     warn,
 )
 from artemis.api.cli.progress import DELAY_S, progress_bar
-from artemis.api.cli.streams import FILE_OR_DASH, STANDARD, binary_stdout, open_source, output_name, source_of
+from artemis.api.cli.streams import (
+    FILE_OR_DASH,
+    STANDARD,
+    binary_stdout,
+    input_name,
+    open_source,
+    output_name,
+    source_of,
+)
 from artemis.api.service.text import counted
 
 if TYPE_CHECKING:  # imported lazily, to keep --help fast
@@ -318,9 +326,12 @@ def read_backup(file: str, spool_dir: Path | None = None) -> tuple[Backup, int]:
     from artemis import backup
     from artemis.errors import DataDamaged
 
-    name = "standard input" if file == STANDARD else file
+    name = input_name(file)
     try:
-        with open_source(file, spool_dir) as source, progress_bar("Reading the backup", delay_s=DELAY_S) as progress:
+        with (
+            open_source(file, backup.MAGIC, spool_dir) as source,
+            progress_bar("Reading the backup", delay_s=DELAY_S) as progress,
+        ):
             read_bytes = 0
 
             def read_at(offset: int, length: int) -> bytes | memoryview:

@@ -14,6 +14,7 @@ import click
 from artemis.api.cli.extras import require_extra
 from artemis.api.cli.options import CliGroup
 from artemis.api.cli.output import EXIT_USAGE, CommandError, show
+from artemis.api.file_reading import PEM_BYTES_MAX, read_file
 from artemis.api.repeatable_options import repeatable_option
 from artemis.api.service.endpoints import parse_host
 
@@ -169,7 +170,7 @@ def revoke(directory: Path, name: str) -> None:
     require_extra("server", "tls revoke")
     path = directory / "crl.pem"
     with _load_ca(directory) as authority:
-        certificate = (directory / name / "cert.pem").read_bytes()
+        certificate = read_file(directory / name / "cert.pem")
         revoked = authority.revoke(certificate, _read_optional(path), _read_optional(directory / name / REPLACED))
     _write(path, revoked, overwrite=True)
     text = f"Revoked {directory / name / 'cert.pem'}, and any earlier certificates in {directory / name / REPLACED}."
@@ -182,7 +183,7 @@ def _issue(directory: Path, name: str, hosts: tuple[str, ...], days: int) -> Non
     target = directory / name
     with _load_ca(directory) as authority:
         issued = authority.issue(name, hosts, days)
-        trusted = (directory / "ca.pem").read_bytes()  # may list a second CA during a rotation
+        trusted = read_file(directory / "ca.pem")  # may list a second CA during a rotation
         former = _read_optional(target / "cert.pem")
         replaced = _read_optional(target / REPLACED) + former
     if former:
@@ -198,9 +199,7 @@ def _load_ca(directory: Path) -> Iterator[CertificateAuthority]:
     from artemis.api.cli.authority import CertificateAuthority, KeyPair
 
     try:
-        yield CertificateAuthority.load(
-            KeyPair((directory / "ca.pem").read_bytes(), (directory / "ca-key.pem").read_bytes())
-        )
+        yield CertificateAuthority.load(KeyPair(read_file(directory / "ca.pem"), read_file(directory / "ca-key.pem")))
     except OSError as exc:
         raise CommandError(f"{exc.filename}: {exc.strerror}; artemis tls creates it", EXIT_USAGE) from exc
     except ValueError as exc:
@@ -208,7 +207,7 @@ def _load_ca(directory: Path) -> Iterator[CertificateAuthority]:
 
 
 def _read_optional(path: Path) -> bytes:
-    return path.read_bytes() if path.exists() else b""
+    return read_file(path, PEM_BYTES_MAX) if path.exists() else b""
 
 
 def _write(path: Path, content: bytes, *, overwrite: bool = False) -> None:

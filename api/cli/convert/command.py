@@ -11,6 +11,8 @@ import click
 from artemis.api.cli.extras import require_extra
 from artemis.api.cli.options import CliCommand
 from artemis.api.cli.output import show
+from artemis.api.cli.streams import FILE_OR_DASH, STANDARD
+from artemis.api.file_reading import read_file
 from artemis.api.repeatable_options import repeatable_option
 
 if TYPE_CHECKING:
@@ -21,7 +23,7 @@ _PATH = click.Path(path_type=Path)
 
 @click.command("convert-config", cls=CliCommand, short_help="Convert the settings of the Java or Rust server.")
 @click.argument("source", metavar="INPUT", type=_PATH)
-@click.argument("target", metavar="OUTPUT", type=_PATH)
+@click.argument("target", metavar="OUTPUT", type=FILE_OR_DASH)
 @repeatable_option("--also", type=_PATH, help="Another .properties file of the same server.")
 @click.option("--advertise", metavar="URL", help="URL at which clients reach this node.")
 @click.option("--secret-file", metavar="PATH", help="File with the secret all members share.")
@@ -31,7 +33,7 @@ _PATH = click.Path(path_type=Path)
 @click.option("--force", is_flag=True, help="Overwrite OUTPUT.")
 def convert_config(
     source: Path,
-    target: Path,
+    target: str,
     also: tuple[Path, ...],
     advertise: str | None,
     secret_file: str | None,
@@ -41,7 +43,7 @@ def convert_config(
     """Convert the settings of the Java or Rust server into a file for artemis-node.
 
     INPUT is a .properties file of a Java server or a .toml file of the Rust server. A Java server has two files:
-    application.properties and --also artemis.properties.
+    application.properties and --also artemis.properties. With - as OUTPUT, the settings go to standard output.
 
     Example: artemis convert-config application.properties member.toml --also artemis.properties
     """
@@ -55,7 +57,7 @@ def convert_config(
     draft = Draft(str(source))
     try:
         url = Url(advertise) if advertise is not None else None
-        files = [path.read_bytes() for path in (source, *also)]
+        files = [read_file(path) for path in (source, *also)]
         if source.suffix.lower() == ".toml":
             if also:
                 raise ConvertError(f"--also {also[0]}: only .properties files can be combined")
@@ -71,9 +73,9 @@ def convert_config(
         else:
             raise ConvertError(f"{source}: must end in .properties (Java server) or .toml (Rust server)")
         text = draft.finish(secret_file)
-        if target.exists() and any(target.samefile(path) for path in (source, *also)):
+        if target != STANDARD and Path(target).exists() and any(path.samefile(target) for path in (source, *also)):
             raise ConvertError(f"{target}: is the INPUT")
-        with target.open("w" if force else "x", encoding="utf-8") as file:
+        with click.open_file(target, "w" if force else "x", encoding="utf-8") as file:
             file.write(text)
     except FileExistsError as exc:
         raise ConvertError(f"{target}: exists; --force overwrites it") from exc
@@ -81,16 +83,16 @@ def convert_config(
         raise ConvertError(f"{exc.filename}: {exc.strerror}") from exc
     except ValueError as exc:
         raise ConvertError(f"{source}: {exc}") from exc
-    show(draft.report(), [_summary(draft, target, text)])
+    show(draft.report(), [_summary(draft, target, text)], stderr=target == STANDARD)
 
 
-def _summary(draft: Draft, target: Path, text: str) -> str:
+def _summary(draft: Draft, target: str, text: str) -> str:
     left = [f"  {key}: {reason}" for key, reason in draft.skipped.items()]
     remarks = [f"  {remark}" for remark in draft.remarks]
-    parts = [
-        f"{target}:",
-        text,
+    notes = [
         *(["not converted:", *left, ""] if left else []),
         *(["remarks:", *remarks, ""] if remarks else []),
     ]
-    return "\n".join([*parts, f"Start the node with: artemis-node --config {shlex.quote(str(target))}"])
+    if target == STANDARD:
+        return "\n".join(notes)
+    return "\n".join([f"{target}:", text, *notes, f"Start the node with: artemis-node --config {shlex.quote(target)}"])

@@ -8,6 +8,7 @@ import tomllib
 from artemis.api.cli.convert.draft import ConvertError, Draft
 from artemis.api.config.addresses import RAFT_PORT_OFFSET, Address, Url
 from artemis.api.config.table import quote
+from artemis.api.parse_limits import ParseBudget
 from artemis.text_files import decode_text
 
 SECTIONS = {"server", "cluster", "replication", "lease", "cache", "ratelimit", "logging", "database", "registry"}
@@ -29,9 +30,11 @@ _MILLISECONDS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_0
 
 
 def convert_rust(draft: Draft, data: bytes, advertise: Url | None, offset: int | None) -> None:
-    """Fill ``draft`` from the contents of the file. Raises ``ConvertError``."""
+    """Fill ``draft`` from the contents of the file. Raises ``ConvertError`` or ``ValueError``."""
+    text = decode_text(data)
+    ParseBudget().check_toml(text)
     try:
-        document = tomllib.loads(decode_text(data))
+        document = tomllib.loads(text)
     except tomllib.TOMLDecodeError as exc:
         raise ConvertError(f"{draft.source}: is not TOML: {quote(str(exc))}") from exc
     if not SECTIONS & document.keys():

@@ -70,6 +70,7 @@ OFF_THE_PATH = {
     "api.protocols.admin.probes": "samples of /metrics",
     "api.cli.commands.kv_impact": "small imports; tests/unit/api/cli/test_large_registries.py exceeds their pages",
     "catalog.tombstones.ROWS_MAX losses.ROWS_MAX": "limits of retention, beyond which rows are dropped by design",
+    "api.file_reading": "reading of files; tests/cluster/shared/test_coordination_commands.py imports a larger one",
     "management.retention": "the review of rows after an upgrade",
     "formats consensus.storage.formats": "numbers of formats",
 }

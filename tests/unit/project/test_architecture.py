@@ -149,6 +149,7 @@ LAYERS = {
         "service",
         "load",
         "config yaml_loader repeatable_options",
+        "file_reading parse_limits",
     ),
     PROTOCOLS: (
         "openapi",

@@ -182,10 +182,9 @@ def test_yaml_may_have_anchors_and_several_documents():
     }
 
 
-def test_aliases_cannot_expand_without_bound(monkeypatch):
-    monkeypatch.setattr(formats, "YAML_VALUES_MAX", 1_000)
+def test_aliases_cannot_expand_without_bound():
     text = "a0: &a0 [x, x]\n" + "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n}, ' * 9}]\n" for n in range(10))
-    assert "too many values" in errors(read("a.yaml", text))[0]
+    assert "the limit is 250000 values" in errors(read("a.yaml", text))[0]
 
 
 def test_the_same_object_in_two_files_is_an_error():
