@@ -570,7 +570,7 @@ def test_pruning_a_team_warns_if_its_keys_then_fill_the_unowned_share(site, heir
     keys = [{"key": f"pay/{number}", "value": ""} for number in range(3)]
     unowned = {"name": "-", "share": "10%"}
     apply(site, keys=keys, teams=[{"name": "pay", "keys": ["pay/"]}, unowned])
-    printed = apply(site, "--prune", keys=keys if keeps_keys else [], teams=[unowned, *heirs])
+    printed = apply(site, "--prune --yes", keys=keys if keeps_keys else [], teams=[unowned, *heirs])
     assert (UNOWNED_FULL in printed, bool(findings(site))) == (warns, warns)
 
 

@@ -17,12 +17,10 @@ from artemis.api.cli.changes import user_name
 from artemis.api.cli.options import CliCommand, options, service_prefix, single_option
 from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, printable, show, warn
 from artemis.api.cli.progress import DELAY_S, progress_bar
+from artemis.api.cli.streams import STANDARD
 from artemis.api.repeatable_options import repeatable_option
 from artemis.api.service.text import counted
 from artemis.errors import ArtemisError
-
-_HARMLESS_FILE = re.compile(r".*\.(md|rst|bak|orig|rej|swp|tmp)|[^.]*|(?!.*\.(toml|ya?ml|json)).*\.txt", re.I | re.S)
-"""Names of files that are clearly not definitions, and are therefore ignored without a warning."""
 
 
 def _set_name(text: str) -> str:
@@ -54,9 +52,14 @@ def _print_schema(context: click.Context, _option: click.Parameter, is_given: bo
 @click.option("--dry-run", is_flag=True, help="Only show the difference. The exit code is 1 if there is one.")
 @click.option("--prune", is_flag=True, help="Delete the objects that this set owns and its files no longer define.")
 @click.option(
-    "--prune-all", is_flag=True, help="Prune without asking, even if the files are empty or unrelated to the set."
+    "--prune-all", is_flag=True, help="Prune even if the files are empty, incomplete or unrelated to the set."
 )
-@click.option("--yes", "-y", is_flag=True, help="Do not ask before --prune deletes. Its other safeguards still apply.")
+@click.option("--yes", "-y", is_flag=True, help="Let --prune delete although the files look incomplete.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Keep the stored value where a variable is empty or unset, and accept a carriage return in a variable.",
+)
 @single_option(
     "--set",
     "set_name",
@@ -71,7 +74,7 @@ def _print_schema(context: click.Context, _option: click.Parameter, is_given: bo
 @click.option(
     "--schema", is_flag=True, is_eager=True, expose_value=False, callback=_print_schema, help="Print the JSON Schema."
 )
-def apply(paths: tuple[str, ...], set_name: str | None, by: str | None, yes: bool, **flags: Any) -> int:
+def apply(paths: tuple[str, ...], set_name: str | None, by: str | None, yes: bool, force: bool, **flags: Any) -> int:
     """Create and update permanent instances, rules, primaries, failover policies, keys and teams from files.
 
     All files are validated first: if one has an error, nothing changes. The files of one apply form a set, and the
@@ -88,7 +91,7 @@ def apply(paths: tuple[str, ...], set_name: str | None, by: str | None, yes: boo
         raise click.BadParameter("must not be empty", param_hint="--file")
     with progress_bar("Reading the files", is_measured=False, delay_s=DELAY_S):
         files = FileSet([Path(each) for each in paths], os.environ)
-    for ignored in [each for each in files.ignored if not _HARMLESS_FILE.fullmatch(each.name)][:10]:
+    for ignored in files.ignored[:10]:
         warn(f"{ignored} is ignored, because it does not end in .toml, .yaml, .yml or .json.")
     for warning in files.warnings:
         warn(str(warning))
@@ -115,7 +118,7 @@ def apply(paths: tuple[str, ...], set_name: str | None, by: str | None, yes: boo
             )
     objects = Objects(**files.definitions)  # type: ignore[arg-type]
     request = ApplyRequest(set=name, objects=objects, by=by or user_name(), **flags)
-    return Run(files, request, skips_question=yes).execute()
+    return Run(files, request, yes=yes, force=force).execute()
 
 
 def _default_name(path: Path) -> str:
@@ -125,7 +128,7 @@ def _default_name(path: Path) -> str:
 
 
 @click.command(cls=CliCommand, short_help="Write files for apply from the running cluster.")
-@click.argument("directory", required=False, type=click.Path(path_type=Path, file_okay=False))
+@click.argument("directory", required=False, type=click.Path(path_type=Path, file_okay=False, allow_dash=True))
 @click.option("--format", "format_name", type=click.Choice(["toml", "yaml", "json"]), help="[default: toml]")
 @repeatable_option(
     "--service",
@@ -151,9 +154,9 @@ def export(
 ) -> None:
     """Write the permanent instances, rules, primaries, failover policies, keys and teams as files for artemis apply.
 
-    DIRECTORY gets a file for each kind. Without it, one file goes to stdout. With --service or --keys, only what they
-    name is exported. Check headers, check URLs with a query, and values that came from environment variables are
-    written as references to variables.
+    DIRECTORY gets a file for each kind. Without it, or with -, one file goes to stdout. With --service or --keys, only
+    what they name is exported. Check headers, check URLs with a query, and values that came from environment variables
+    are written as references to variables.
 
     Example: artemis export registry --format yaml --service orders --keys config/orders/
     """
@@ -161,6 +164,8 @@ def export(
     from artemis.api.cli.apply.references import restore_originals
     from artemis.api.service.declarative.definitions import SECTIONS
 
+    if str(directory) == STANDARD:
+        directory = None
     format_name = format_name or ("json" if options().json else "toml")
     if (
         directory is not None
@@ -184,6 +189,12 @@ def export(
             hidden += page["hidden"]
             for sentence in page["skipped"]:
                 warn(f"Left out {sentence}.")
+    if unverified and not with_values:
+        raise CommandError(
+            f"{counted(len(unverified), 'object')} may contain a secret in clear, such as {unverified[0]}: an older "
+            "version has applied them, and did not record their variables. Apply their files again, or export "
+            "--with-values"
+        )
     restore_originals(found, hidden, with_values=with_values)
     head = {} if set_name is None else {"set": set_name}
 
@@ -201,11 +212,6 @@ def export(
         line = f"wrote {counted(sum(counts.values()), 'object')} to {directory}"
         show({"files": list(contents), **counts}, [printable(line)])
     _remark_on(found)
-    if unverified:
-        warn(
-            f"{counted(len(unverified), 'object')} may contain a secret in clear, such as {unverified[0]}: an older "
-            "version has applied them, and did not record their variables. Apply their files again."
-        )
 
 
 def _read_section(section: str, prefixes: list[str]) -> Iterator[dict[str, Any]]:

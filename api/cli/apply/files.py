@@ -16,12 +16,14 @@ from artemis.api.cli.apply.formats import SUFFIXES, Document
 from artemis.api.cli.apply.references import generated_variables
 from artemis.api.cli.apply.scanning import stable_scan
 from artemis.api.cli.apply.validation import INVALID, Validator, is_null
-from artemis.api.parse_limits import ParseBudget
+from artemis.api.parse_limits import CHARACTERS_MAX, ParseBudget
 from artemis.api.service.declarative.definitions import OBJECTS_MAX, SECTIONS, Definition, File, label_of
 from artemis.ownership import ObjectRef
-from artemis.text_files import decode_text, env_file_warning
+from artemis.text_files import decode_text, env_file_warning, has_windows_line_end
 
 _PATH_PART = re.compile(r"\[(\d+)\]|([^.\[]+)")
+_HARMLESS_FILE = re.compile(r".*\.(md|rst|bak|orig|rej|swp|tmp)|[^.]*|(?!.*\.(toml|ya?ml|json)).*\.txt", re.I | re.S)
+"""Names of files that are clearly not definitions, and are therefore ignored without a warning."""
 
 
 class FileError(NamedTuple):
@@ -71,7 +73,8 @@ class FileSet:
         self.set_source: Source | None = None
         scan = stable_scan(paths)
         self.files = list(scan.contents)
-        self.ignored = scan.ignored
+        self.ignored = [each for each in scan.ignored if not _HARMLESS_FILE.fullmatch(each.name)]
+        """Files that are not read, but may be meant as definitions."""
         self.without_definitions = list(scan.empty_directories)
         """Files and directories that define nothing, and so may have lost their content."""
         self.blank: list[Path] = []
@@ -89,9 +92,31 @@ class FileSet:
             self.errors[first_error:] = sorted(self.errors[first_error:], key=lambda error: error.line or 0)
             if self._budget.is_exceeded:
                 break
+        # Like an alias, one variable may fill thousands of fields.
+        names = (name for source in self.sources.values() for name in source.variables.values())
+        if sum(len(environment.get(name, "")) for name in names) > CHARACTERS_MAX:
+            message = f"the values from variables must have at most {CHARACTERS_MAX} characters together"
+            self.errors.append(FileError("", None, "", message))
         if len(self.sources) > OBJECTS_MAX:
             message = f"a set may define {OBJECTS_MAX} objects, not {len(self.sources)}; split it into several sets"
             self.errors.append(FileError("", None, "", message))
+
+    def variable_errors(self, *, allow_unset: bool) -> list[FileError]:
+        """Return an error for each field whose variable has no value, or one that a Windows line ending has spoiled."""
+        errors = []
+        for source in self.sources.values():
+            for field, name in source.variables.items():
+                value = self._environment.get(name)
+                if not value and not allow_unset:
+                    state = "not set" if value is None else "empty"
+                    errors.append(
+                        source.error(field, f"the variable {name} is {state}; --force keeps the stored value")
+                    )
+                elif value and has_windows_line_end(value):
+                    errors.append(
+                        source.error(field, f"the variable {name} ends with a carriage return; --force stores it")
+                    )
+        return errors
 
     def locate(self, path: str, message: str) -> FileError:
         """Map an error that the cluster has reported for a path in the request to its file and line."""

@@ -13,10 +13,9 @@ import msgspec
 from msgspec.structs import replace
 
 from artemis.api.cli import api_client
-from artemis.api.cli import changes as traffic_changes
 from artemis.api.cli.apply import report
 from artemis.api.cli.apply.files import FileError, FileSet
-from artemis.api.cli.apply.pruning import confirm_prune, is_ci_job, prune_warnings
+from artemis.api.cli.apply.pruning import prune_doubts
 from artemis.api.cli.options import options
 from artemis.api.cli.output import (
     EXIT_FORBIDDEN,
@@ -68,13 +67,14 @@ def cluster_error(exc: ArtemisError) -> CommandError:
 class Run:
     """One execution of ``artemis apply``."""
 
-    def __init__(self, files: FileSet, request: ApplyRequest, *, skips_question: bool) -> None:
+    def __init__(self, files: FileSet, request: ApplyRequest, *, yes: bool, force: bool) -> None:
         self._files = files
         self._request = request
-        self._skips_question = skips_question
+        self._yes = yes
+        self._force = force
         self._done: list[Change] = []
         self._revision: int | None = None
-        self._prune_warnings: list[str] = []
+        self._prune_doubts: list[str] = []
         self._bar = ExitStack()
         """Holds the current progress bar. Close it before printing anything."""
         self._bar_progress = Progress()
@@ -92,11 +92,13 @@ class Run:
         # and ``_record`` finds the applied ones by comparing that list with this plan.
         plan = self._send(replace(self._request, dry_run=True))
         self._bar.close()
-        if not self._request.prune_all:
-            self._review_deletions(plan)
+        self._review_deletions(plan)
         if self._request.dry_run:
             self._report(plan, plan.changes)
             return EXIT_NO if plan.changes else 0
+        # This comes after the plan, which reports the unset variables that have no stored value to keep.
+        if not self._force and (errors := self._files.variable_errors(allow_unset=self._request.adopt)):
+            fail_with(errors)
 
         self._planned_count = len(plan.changes)
         delay_s = 0 if self._planned_count > LARGE_APPLY_CHANGES else DELAY_S
@@ -118,14 +120,16 @@ class Run:
         raise self._failure(CommandError("another apply keeps changing the same objects", EXIT_UNAVAILABLE))
 
     def _review_deletions(self, plan: ApplyResult) -> None:
-        """Warn before a doubtful prune, or ask if there is a terminal."""
-        self._prune_warnings = prune_warnings(self._files, plan)
-        may_ask = not (self._skips_question or self._request.dry_run or is_ci_job())
-        if self._prune_warnings and may_ask and traffic_changes.is_interactive():
-            confirm_prune(self._request.set, plan, self._prune_warnings)
-        else:
-            for warning in self._prune_warnings:
-                warn(warning)
+        """Refuse a doubtful prune without ``--yes``. A dry run lists it, with the doubts."""
+        if self._request.prune_all or self._yes:
+            return
+        self._prune_doubts = prune_doubts(self._files, plan)
+        if self._request.dry_run:
+            for doubt in self._prune_doubts:
+                warn(f"{doubt} (requires --yes)")
+        elif self._prune_doubts:
+            advice = "List the deletions with --dry-run, and add --yes if they are intended"
+            raise CommandError(f"{self._prune_doubts[0]} (nothing was changed). {advice}", EXIT_USAGE, "not-confirmed")
 
     def _apply_in_parts(self, pending: list[Change], batch_size: int) -> list[Change]:
         """Send the pending definitions a few at a time, and return the changes that are left, such as deletions.
@@ -217,7 +221,7 @@ class Run:
         if changes and not request.dry_run:
             line += f" (revision {self._revision})"
         warnings = [str(self._files.locate(each.path, each.message)._replace(field="")) for each in result.warnings]
-        all_warnings = self._prune_warnings + warnings
+        all_warnings = self._prune_doubts + warnings
         self._show(
             changes, {"unchanged": result.unchanged, "unpruned": result.unpruned, "warnings": all_warnings}, [line]
         )

@@ -44,7 +44,7 @@ class _Definition(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True,
 
 
 class Secret(_Definition, frozen=True, kw_only=True):
-    """A value from an environment variable. If the variable is not set, the value in the cluster stays."""
+    """A value from an environment variable. If it is empty or unset, the apply fails without `--force`."""
 
     env: Annotated[str, Meta(pattern=r"^[A-Za-z_][A-Za-z0-9_]*$", max_length=255), _about("Name of the variable.")]
 

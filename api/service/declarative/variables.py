@@ -1,7 +1,8 @@
 """Values that come from environment variables: which fields have them, and which stored value stays if one is unset.
 
-If a variable is unset during ``artemis apply``, the field keeps its stored value. Health checks may be unnamed and may
-be reordered, so each check in a file first has to be matched to a stored check.
+A field whose variable the client has not resolved keeps its stored value. ``artemis apply`` commits such a field only
+with ``--adopt`` or ``--force``. Health checks may be unnamed and may be reordered, so each check in a file first has to
+be matched to a stored check.
 """
 
 from __future__ import annotations

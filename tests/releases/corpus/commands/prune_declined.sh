@@ -1,4 +1,4 @@
-# An operator declines a prune whose files look incomplete.
+# A prune whose files look incomplete is not confirmed.
 unset CI
 mkdir files
 echo "# Nothing yet." > files/later.yaml

@@ -8,5 +8,6 @@ echo "keys: [{key: $NAME/a, value: a}]" > files/keys.yaml
 python "$SUPPORT/terminal.py" "" artemis apply -f files --set "$NAME" --prune
 
 # Result:
-# [exit 0]
+# [exit 2]
 # [key NAME/a]
+# [key NAME/b]

@@ -1,5 +1,4 @@
-# A job with a pseudo-terminal prunes one key, beside a file of comments. Without CI it looks like a person who is still reading.
-# The status is that of terminal.py, which gives up after 12 s. The command itself would fail after 2 minutes.
+# A job with a pseudo-terminal prunes one key, beside a file of comments.
 unset CI
 mkdir files
 echo "# Nothing yet." > files/later.yaml
@@ -9,6 +8,6 @@ echo "keys: [{key: $NAME/a, value: a}]" > files/keys.yaml
 python "$SUPPORT/terminal.py" "" artemis apply -f files --set "$NAME" --prune
 
 # Result:
-# [exit 124]
+# [exit 2]
 # [key NAME/a]
 # [key NAME/b]

@@ -322,7 +322,7 @@ def test_prune_deletes_what_the_set_has_created(site):
     write(TEAM, set="team", **KEPT)
     assert "no longer define 7 objects" in site.run("apply -f team")
     assert sorted(site.lookup("db")) == ["db-1", "db-2", "db-7@eu", "kept"]
-    assert "7 deleted" in site.run("apply -f team --prune")
+    assert "7 deleted" in site.run("apply -f team --prune --yes")
     assert {name: each.get("metadata") for name, each in site.lookup("db").items()} == {"kept": None}
     assert (site.keys(), site.get("traffic")["rules"], site.get("failover")["services"]) == ({}, [], [])
     assert list(site.lookup("db@eu")) == ["db-7@eu"]
@@ -413,7 +413,7 @@ def test_a_restored_backup_knows_its_sets(site):
     site.cluster.restore(restored, NOW_MS)
     site.assert_matches("-f team --prune")
     write(TEAM, set="team", **KEPT)
-    assert "7 deleted" in site.run("apply -f team --prune")
+    assert "7 deleted" in site.run("apply -f team --prune --yes")
 
 
 # Interruptions and concurrency
@@ -602,7 +602,7 @@ def test_the_secrets_of_checks_never_leave_the_cluster(new_site, monkeypatch):
     assert "s3cret" not in site.run("apply -f team") + site.run("export --json")
     exported = json.loads(site.stdout)
     write(Path("out"), **exported)
-    assert "no changes" in site.run("apply -f out")
+    assert "no changes" in site.run("apply -f out --force")
     assert "instances[0].checks[0].url: the variable CHECK_DB_DB_1_1_URL_" in empty.refused("apply -f out")
 
     (references,) = exported["instances"][0]["checks"]
@@ -626,7 +626,7 @@ def test_a_key_from_the_environment_is_not_printed(site, monkeypatch):
         monkeypatch.setenv("DB_PASSWORD", value)
         assert "s3cret" not in site.run("apply -f team --dry-run --json", code=1) + site.run("apply -f team")
     monkeypatch.delenv("DB_PASSWORD")
-    assert "the value in the cluster stays" in site.run("apply -f team")
+    assert "the value in the cluster stays" in site.run("apply -f team --force")
     assert site.keys() == {"password": b"s3cret too"}
 
 

@@ -2,20 +2,13 @@
 
 from __future__ import annotations
 
-import io
 import json
-import os
-import select
 import shutil
 from itertools import count
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
-from artemis.api.cli import changes
-from artemis.api.cli.apply import pruning
-from jepsen_lite.waiting import until
 from tests.support.applying import Site, write
 
 TEAM = Path("team")
@@ -120,13 +113,20 @@ def empty_subdirectory():
     return "-f team -f more", "team/sub defines nothing", 1
 
 
+def misnamed_file():
+    (TEAM / "b.json").rename(TEAM / "b.json.txt")
+    return "-f team -f more", "team/b.json.txt may have definitions", 1
+
+
 def one_file_of_many():
     return "-f team/b.json", "8 of the 9 objects", 8
 
 
-@pytest.fixture(params=[only_comments, empty_list, empty_second_directory, empty_subdirectory, one_file_of_many])
+@pytest.fixture(
+    params=[only_comments, empty_list, empty_second_directory, empty_subdirectory, misnamed_file, one_file_of_many]
+)
 def mishap(request, site):
-    """The command line, its warning and the number of its deletions, after a set of 9 keys has lost some files."""
+    """The command line, the doubt and the number of its deletions, after a set of 9 keys has lost some files."""
     write(TEAM, "a.json", set="team", keys=keys(*range(6)))
     write(TEAM, "b.json", keys=keys("b"))
     write(Path("more"), "c.json", keys=keys("c"))
@@ -136,92 +136,27 @@ def mishap(request, site):
     return f"apply {paths} --set team --prune", warning, deletions
 
 
-def answer_in_terminal(monkeypatch, text):
-    monkeypatch.delenv("CI", raising=False)
-    monkeypatch.setattr(changes, "is_interactive", lambda: True)
-    monkeypatch.setattr("sys.stdin", io.StringIO(text))
-    monkeypatch.setattr(pruning, "_wait_for_input", lambda timeout_s: timeout_s > 0)
-
-
-@pytest.fixture
-def keyboard(monkeypatch):
-    """The input of a pseudo-terminal outside CI, in which a question times out at once."""
-    monkeypatch.delenv("CI", raising=False)
-    monkeypatch.setattr(changes, "is_interactive", lambda: True)
-    monkeypatch.setattr(pruning, "CONFIRMATION_S", 0)
-    master, slave = os.openpty()
-    with open(master, "wb", buffering=0) as keyboard, open(slave) as terminal:
-        monkeypatch.setattr("sys.stdin", terminal)
-        yield keyboard
-
-
-def type_ahead(keyboard, typed):
-    keyboard.write(typed)
-    until(lambda: pruning._wait_for_input(0))
-
-
 @pytest.mark.sample(2)
-def test_silence_does_not_confirm_a_prune(site, monkeypatch, mishap, keyboard):
-    command, warning, _ = mishap
+def test_a_doubtful_prune_requires_yes(site, monkeypatch, mishap):
+    command, doubt, deletions = mishap
+    site.run(f"{command} --dry-run --json", code=1)
+    listed = json.loads(site.stdout)
+    assert (doubt in listed["warnings"][0], len(listed["changes"])) == (True, deletions)
+
+    monkeypatch.setenv("CI", "true")
     write(TEAM, "new.json", keys=keys("new"))  # not created either
-    for ci in "", "0", "False":
-        monkeypatch.setenv("CI", ci)
-        printed = site.refused(command)
-        assert warning in printed
-        assert printed.count("Type team to continue") == 1
-        assert "set CI=true or use --yes" in printed
-        assert "--prune-all" not in printed
+    for flags in "", "--quiet", "--force":
+        printed = site.refused(f"{command} {flags}")
+        assert (doubt in printed, "--yes" in printed) == (True, True)
     assert json.loads(site.refused(f"{command} --json").splitlines()[-1])["code"] == "not-confirmed"
 
-
-@pytest.mark.sample(1)
-def test_an_ended_input_or_an_unfinished_answer_does_not_confirm_a_prune(site, mishap, keyboard):
-    type_ahead(keyboard, b"\x04")
-    assert "--yes" in site.refused(mishap[0])
-    keyboard.write(b"team")
-    until(lambda: select.select([keyboard], [], [], 0)[0], "the terminal has echoed the answer")
-    assert "--yes" in site.refused(mishap[0])
-
-
-@pytest.mark.sample(1)
-def test_a_prune_in_the_background_does_not_take_the_input_of_others(site, monkeypatch, mishap, keyboard):
-    command, warning, _ = mishap
-    monkeypatch.setattr(pruning, "_is_in_background", lambda: True)
-    type_ahead(keyboard, b"team\n")
-    printed = site.refused(command)
-    assert warning in printed
-    assert "--yes" in printed
-
-
-@pytest.mark.sample(1)
-def test_ctrl_c_cancels_a_prune(site, monkeypatch, mishap, keyboard):
-    monkeypatch.setattr(pruning, "_wait_for_input", Mock(side_effect=[False, KeyboardInterrupt]))
-    assert "not confirmed" in site.refused(mishap[0])
-
-
-@pytest.mark.sample(1)
-def test_a_ci_job_with_a_terminal_gets_the_warning_and_no_question(site, monkeypatch, mishap, keyboard):
-    command, warning, deletions = mishap
-    monkeypatch.setenv("CI", "true")
-    printed = site.run(command)
-    assert (printed.count(warning), "to continue" in printed) == (1, False)
+    (TEAM / "new.json").unlink()
+    site.run(f"{command} --yes")
     assert len(site.keys()) == 9 - deletions
+    site.run(command)  # there is nothing left to delete
 
 
-@pytest.mark.sample(1)
-def test_yes_skips_the_question_but_not_the_warning(site, mishap, keyboard):
-    command, warning, deletions = mishap
-    for options in "--dry-run", "--dry-run --yes":
-        assert "to continue" not in site.run(f"{command} {options}", code=1)
-    site.run(command.replace("--prune", "-y"))
-    assert len(site.keys()) == 9
-    printed = site.run(f"{command} --yes")
-    assert printed.count(warning) == 1
-    assert "to continue" not in printed
-    assert len(site.keys()) == 9 - deletions
-
-
-def test_yes_does_not_prune_with_empty_or_unrelated_files(site, keyboard):
+def test_yes_does_not_prune_with_empty_or_unrelated_files(site):
     write(TEAM, keys=keys("team/a", "team/b"))
     site.run("apply -f team")
     Path("empty").mkdir()
@@ -232,32 +167,7 @@ def test_yes_does_not_prune_with_empty_or_unrelated_files(site, keyboard):
     assert "may have lost its content" in site.refused("apply -f team --set team --prune --yes")
 
 
-@pytest.mark.sample(2)
-def test_an_unattended_prune_warns_of_files_that_may_be_incomplete(site, mishap):
-    command, warning, deletions = mishap
-    site.run(f"{command} --dry-run --json", code=1)
-    assert warning in json.loads(site.stdout)["warnings"][0]
-    assert site.run(command).count(warning) == 1
-    assert len(site.keys()) == 9 - deletions
-    assert "warning" not in site.run(command)
-
-
-@pytest.mark.sample(1)
-def test_a_terminal_asks_before_it_prunes_with_such_files(site, monkeypatch, mishap):
-    command, warning, deletions = mishap
-    for answer in "\n", "y\n", "":
-        answer_in_terminal(monkeypatch, answer)
-        printed = site.refused(f"{command} --quiet")
-        assert warning in printed
-        assert printed.count("- key ") == deletions
-    answer_in_terminal(monkeypatch, "team\n")
-    site.run(command)
-    assert len(site.keys()) == 9 - deletions
-
-
-@pytest.mark.slow
-def test_a_terminal_does_not_ask_for_an_ordinary_prune_or_with_prune_all(site, monkeypatch):
-    answer_in_terminal(monkeypatch, "")
+def test_an_ordinary_prune_and_prune_all_need_no_yes(site):
     write(TEAM, "name.json", set="team")
     write(TEAM, keys=keys(*range(6)))
     site.run("apply -f team")

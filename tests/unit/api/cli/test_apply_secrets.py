@@ -58,7 +58,7 @@ def test_a_url_stays_with_its_variable(site, apply_with_variables, after):
     write_checks(*map(check, "ABC"))
     apply_with_variables()
     write_checks(*map(check, after))
-    assert "s3cret" not in site.run("apply -f team")
+    assert "s3cret" not in site.run("apply -f team --force")
     assert stored_urls(site) == [URLS[name] for name in after]
 
 
@@ -67,7 +67,7 @@ def test_a_header_stays_with_its_variable(site, apply_with_variables):
     write_checks(*checks)
     apply_with_variables()
     write_checks(checks[1])
-    site.run("apply -f team")
+    site.run("apply -f team --force")
     assert [each.headers for each in stored_checks(site)] == [(("X-Key", URLS["B"]),)]
 
 
@@ -110,12 +110,12 @@ def test_a_url_that_stays_keeps_its_password(site, apply_with_variables, unrecor
     write_checks(check("A"))
     apply_with_variables(A="http://ann:s3cret@127.0.0.1:1/")
     (before,) = stored_checks(site)
-    site.run("export out")
-    assert "no changes" in site.run("apply -f out")
-    site.assert_matches("-f team")
+    site.run("export out" if is_recorded else "export out --with-values")
+    assert "no changes" in site.run("apply -f out --force")
+    site.assert_matches("-f team --force")
     write_checks(check("A", failures=5))
-    site.run("apply -f team")
-    site.assert_matches("-f team")
+    site.run("apply -f team --force")
+    site.assert_matches("-f team --force")
     assert stored_checks(site)[0].headers == before.headers != ()
 
 
@@ -126,10 +126,10 @@ def test_a_second_export_matches_after_its_checks_were_reordered(site, apply_wit
     exported = json.loads(site.stdout)["instances"][0]["checks"]
     for checks in exported, exported[::-1]:
         write_checks(*checks)
-        site.run("apply -f team")
+        site.run("apply -f team --force")
     assert stored_urls(site) == [URLS["B"], URLS["A"]]
     site.run("export out")
-    assert "no changes" in site.run("apply -f out")
+    assert "no changes" in site.run("apply -f out --force")
 
 
 @pytest.mark.sample(1)
@@ -137,16 +137,16 @@ def test_a_second_export_matches_after_its_checks_were_reordered(site, apply_wit
 def test_without_its_variables_a_check_is_recognized_or_refused(site, apply_with_variables, unrecorded, distinction):
     write_checks(check("A"), check("B", **distinction))
     apply_with_variables()
-    site.assert_matches("-f team")
+    site.assert_matches("-f team --force")
     write_checks({"type": "tcp"}, check("A", passes=3), check("B", **distinction))
-    site.run("apply -f team")
+    site.run("apply -f team --force")
     assert stored_urls(site) == [None, URLS["A"], URLS["B"]]
     write_checks(check("A"), check("B", **distinction))
     apply_with_variables()
 
     write_checks(check("B", **distinction))
     if distinction:
-        site.run("apply -f team")
+        site.run("apply -f team --force")
         assert stored_urls(site) == [URLS["B"]]
     else:
         assert "cannot tell which of its checks" in site.refused("apply -f team")
@@ -154,6 +154,25 @@ def test_without_its_variables_a_check_is_recognized_or_refused(site, apply_with
 
 def write_secrets():
     write(TEAM, set="team", instances=[instance(checks=[check("A")])], keys=[{"key": "k", "value": {"env": "B"}}])
+
+
+@pytest.mark.parametrize("state", ["empty", "not set"])
+@pytest.mark.parametrize(("name", "field"), [("A", "checks[0].url"), ("B", "keys[0].value")])
+def test_a_variable_without_a_value_keeps_the_secret_only_on_purpose(site, monkeypatch, state, name, field):
+    write_secrets()
+    for each in "AB":
+        monkeypatch.setenv(each, URLS[each])
+    site.run("apply -f team")
+    monkeypatch.setenv(name, "")
+    if state == "not set":
+        monkeypatch.delenv(name)
+    write(TEAM, "new.json", keys=[{"key": "new", "value": ""}])
+    for flags in "", "--yes", "--quiet":
+        assert f"{field}: the variable {name} is {state}; --force" in site.refused(f"apply -f team {flags}")
+    site.run("apply -f team --dry-run", 1)
+    site.run("apply -f team --adopt")
+    site.assert_matches("-f team --force")
+    assert (stored_urls(site), site.keys()) == ([URLS["A"]], {"k": URLS["B"].encode(), "new": b""})
 
 
 def assert_replacing_shows_no_secret(site):
@@ -205,7 +224,9 @@ def test_a_value_of_unknown_origin_is_not_shown(site, apply_with_variables, unre
     write_secrets()
     apply_with_variables()
     unrecorded.undo()
-    assert "2 objects may contain a secret" in site.run("export")
+    assert "2 objects may contain a secret" in site.run("export out", 1)
+    assert (site.stdout, Path("out").exists()) == ("", False)
+    assert "s3cret" in site.run("export --with-values")
     assert_replacing_shows_no_secret(site)
 
 
@@ -213,7 +234,7 @@ def test_the_first_apply_after_an_upgrade_records_the_variables(site, apply_with
     write_secrets()
     apply_with_variables()
     unrecorded.undo()
-    site.run("apply -f team")
+    site.run("apply -f team --force")
     assert "s3cret" not in site.run("export")
 
 

@@ -538,9 +538,9 @@ def test_the_previous_files_restore_a_prune_with_its_set(site, monkeypatch):
     write(Path("next"), set="team", keys=[kept])
     site.run("apply -f previous")
     before = exported(site), site.keys()
-    assert_silent(site, "apply -f next --prune --dry-run", 1)
+    assert_silent(site, "apply -f next --prune --yes --dry-run", 1)
     for _ in range(2):  # the second prune finds that the set owns them again
-        printed = site.run("apply -f next --prune")
+        printed = site.run("apply -f next --prune --yes")
         assert "- instance db/db-1" in printed
         assert "To restore the 6 pruned objects, apply the previous files" in printed
         assert "kv undo" not in printed
