@@ -115,9 +115,12 @@ def _metadata(pairs: Sequence[str], tags: Sequence[str]) -> dict[str, str]:
 @instance_options
 @click.option("--ttl", metavar="TIME", type=seconds, default="24h", show_default=True, help="Lease TTL.")
 @click.option("--permanent", is_flag=True, help="Keep the instance until it is unregistered, instead of for --ttl.")
+@click.option("--force", is_flag=True, help="Replace an instance that has the same default id, but another URL.")
 @check_options
 @REQUEST_ID
-def register(service: str, instance: str, ttl: float, permanent: bool, request_id: str | None, **given: Any) -> None:
+def register(
+    service: str, instance: str, ttl: float, permanent: bool, force: bool, request_id: str | None, **given: Any
+) -> None:
     """Register an INSTANCE of SERVICE that cannot register itself. The default id is HOSTNAME-PORT.
 
     It expires after --ttl unless it is --permanent. With --check, it is listed only while its checks pass.
@@ -131,15 +134,18 @@ def register(service: str, instance: str, ttl: float, permanent: bool, request_i
     lease = {"permanent": True} if permanent else {"lease_ttl_ms": round(ttl * 1000)}
     checks = check_fields(given, fields["url"])
     body = {"instances": [{**fields, **lease, **({"checks": checks} if checks else {})}]}
-    replaced = [] if instance else _other_urls(fields)
+    if not instance and not force and (urls := _other_urls(fields)):
+        raise CommandError(
+            f"the instance at {urls[0]} has the same default id, {fields['instance_id']}; nothing was changed. "
+            "To keep both, name an INSTANCE. To replace it, use --force",
+            code="conflict",
+        )
     with report_removals(permanent_instance(service, fields["instance_id"], fields["region_id"] or "")):
         reply = write("registry/register", body, request_id)
         _raise_if_rejected(reply.content)
     how_long = "permanently" if permanent else f"for {exact_duration(round(ttl * 1000))}"
     text = f"registered {fields['instance_id']} of {service} {how_long} (revision {reply.revision})"
     show({"instance": fields, "revision": reply.revision}, [text])
-    for url in replaced:
-        warn(f"This replaced the instance at {url}, which had the same default id. To keep both, name an INSTANCE.")
     for warning in reply.warnings:
         warn(warning)
 

@@ -275,7 +275,12 @@ def test_a_doubtful_registration_gets_a_warning(artemis, flags, warning) -> None
 def test_a_default_id_does_not_silently_replace_another_instance(artemis) -> None:
     for _ in range(2):
         assert artemis("register db --url postgres://10.0.0.9:5432/").err == ""
-    assert "replaced the instance at postgres://10.0.0.9:" in artemis("register db --url postgres://10.0.0.8:5432/").err
+    other = "register db --url postgres://10.0.0.8:5432/"
+    refused = artemis(other)
+    assert (refused.code, "the instance at postgres://10.0.0.9:" in refused.err) == (1, True)
+    assert "10.0.0.8" not in artemis("instances db").out
+    assert artemis(f"{other} --force").code == 0
+    assert "10.0.0.9" not in artemis("instances db").out
 
 
 @pytest.mark.parametrize(("typed", "shown"), [("90s", "90s"), ("36h", "36h"), ("1h30m", "90m"), ("1.001", "1001ms")])
