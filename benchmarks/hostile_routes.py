@@ -237,6 +237,7 @@ EXAMPLES: dict[str, Example] = {
     "POST /api/keys/restore": Example({"prefix": "$/", "revision": 1}),
     "POST /api/keys/purge": Example({"key": "$"}),
     "GET /api/keys/version": Example(query="key=$&revision=1"),
+    "GET /api/keys/quota": Example(query="after=$"),
     "GET /api/keys/preview-delete": Example(query="prefix=$"),
     "GET /api/keys/preview-restore": Example(query="prefix=$/&revision=1"),
     "GET /api/keys/preview-purge": Example(query="prefix=$/"),

@@ -60,6 +60,7 @@ from artemis.api.service.reports.outage_causes import OutageReport
 from artemis.api.service.reports.outage_list import OutageList
 from artemis.api.service.reports.service import ReportService
 from artemis.api.service.reports.service_health import ServiceHealthReport
+from artemis.api.service.teams.key_quotas import KeyQuotaService
 from artemis.api.service.teams.service import TeamService
 from artemis.api.service.traffic.rules import RuleService
 from artemis.api.service.traffic.service import TrafficService
@@ -134,6 +135,7 @@ class ServiceLayer:
         self.sessions = SessionService(node, settings, self.authorizer, renewals, self.watches, wakeups)
         self.locks = LockService(node, settings, self.authorizer, self.sessions, wakeups)
         self.primaries = PrimaryService(node, self.authorizer)
+        self.key_quotas = KeyQuotaService(node, self.authorizer)
         self.keys = KeyService(node, self.authorizer, self.sessions, self.watches, wakeups)
         self.key_versions = KeyVersionService(node, self.authorizer, self.keys)
         self.key_reversals = KeyReversalService(node, self.authorizer, self.clock, self.keys, self.key_versions)

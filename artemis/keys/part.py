@@ -100,6 +100,13 @@ class Keys(Part):
         """Whether the bridge has copied a key from Consul, and nobody has written it since."""
         return entry.revision in self._receipts
 
+    def is_deleted_with_session(self, entry: KeyEntry) -> bool:
+        """Whether a key is ephemeral. Only a Consul session with the ``release`` behaviour leaves a key behind."""
+        if entry.session_id is None:
+            return False
+        terms = self._sessions.by_id[entry.session_id].terms
+        return not (entry.locked and terms is not None and terms.releases_keys)
+
     def is_earlier_value(self, write: KeyEntry) -> bool:
         """Whether an entry in the ring of changes has a value that a purge of its key would erase."""
         return write != self.by_name.get(write.key) and not write.is_erased

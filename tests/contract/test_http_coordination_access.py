@@ -21,14 +21,14 @@ def secured():
 
 
 def status(caller, path, /, **fields):
-    is_read = path in ("keys", "keys/get", "keys/watch", "keys/history", "locks", "sessions")
+    is_read = path in ("keys", "keys/get", "keys/watch", "keys/history", "keys/quota", "locks", "sessions")
     is_read = is_read or path.startswith(("keys/version", "keys/preview-"))
     return caller.send("GET" if is_read else "POST", path, **fields).status_code
 
 
 def test_existing_tokens_and_anonymous_clients_gain_nothing(secured):
     for caller, expected in (secured.caller("ops", "operate"), 403), (Caller(secured.site.app), 401):
-        for path in "keys", "keys/put", "locks", "locks/acquire", "locks/revoke", "sessions/create":
+        for path in "keys", "keys/put", "keys/quota", "locks", "locks/acquire", "locks/revoke", "sessions/create":
             assert status(caller, path) == expected, path
 
 

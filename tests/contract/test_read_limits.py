@@ -96,7 +96,7 @@ BY_HAND = [
     *("/api/history?collapse=true", "/api/status/leases?appIds=orders", "/api/primaries?service_id=billing"),
     *("/api/locks?name=primary/shop", "/api/locks?limit=3", "/api/failover?service=billing"),
     *("/api/keys/version?key=old&revision=3", "/api/keys/preview-undo?revision=2", "/api/keys/preview-delete?key=old"),
-    *("/api/keys/preview-restore?prefix=old&revision=2", "/api/keys/preview-purge?key=old"),
+    *("/api/keys/preview-restore?prefix=old&revision=2", "/api/keys/preview-purge?key=old", "/api/keys/quota"),
     *("/api/keys/get?key=config/a", "/api/replication/registry/services.json?regionId=local"),
     *(f"/eureka/{path}" for path in ("apps?regions=eu", "apps/delta?regions=eu", "apps/shop/a", "instances/one")),
     *(

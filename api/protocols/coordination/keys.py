@@ -19,6 +19,7 @@ from artemis.keys.model import DeleteKey, DeletePrefix, KeyHasRevision, KeyOpera
 class KeyRoutes:
     def __init__(self, deps: Dependencies, codec: Codec) -> None:
         self._keys = deps.layer.keys
+        self._quotas = deps.layer.key_quotas
         self._codec = codec
 
     async def put(self, request: ApiRequest) -> ApiResponse:
@@ -73,6 +74,11 @@ class KeyRoutes:
             read.revision, page.entries, page.prefixes, page.next is not None, page.next, page.limited_to or UNSET
         )
         return self._codec.respond(body, read.level)
+
+    async def quota(self, request: ApiRequest) -> ApiResponse:
+        read, query = await self._codec.read(request, schemas.KeyQuotaQuery)
+        page = await self._quotas.room(request.principal, query.after)
+        return self._codec.respond(schemas.KeyQuotaResponse(read.revision, *page), read.level)
 
     async def watch(self, request: ApiRequest) -> ApiResponse:
         call, query = self._codec.watch(request, schemas.KeyWatchQuery)

@@ -26,6 +26,7 @@ from artemis.api.service.coordination.views import (
     UndoStep,
     VersionsSince,
 )
+from artemis.api.service.teams.key_quotas import KeyRoom, TeamKeyRoom
 from artemis.api.service.validation import INT64_MAX
 
 Count = Annotated[int, Meta(ge=0, le=INT64_MAX, extra_json_schema={"format": "int64"})]
@@ -272,6 +273,10 @@ class KeyQuery(Request, frozen=True):
     key: Annotated[str, Meta(description="The key.")]
 
 
+class KeyQuotaQuery(Request, frozen=True):
+    after: After = ""
+
+
 class KeysQuery(Request, frozen=True):
     prefix: Prefix = ""
     after: After = ""
@@ -362,6 +367,14 @@ class KeysResponse(Struct):
     more: bool
     next: Annotated[str, Meta(description="The `after` of the next page.")] | None
     limited_to: Annotated[list[str] | UnsetType, Meta(description="With `partial`: the parts that are listed.")] = UNSET
+
+
+class KeyQuotaResponse(Struct):
+    revision: Revision
+    cluster: KeyRoom
+    without_team: Annotated[KeyRoom, Meta(description="The quota share of the keys that no team owns.")] | None
+    prefixes: list[TeamKeyRoom]
+    next: Annotated[str, Meta(description="The `after` of the next page.")] | None
 
 
 class KeyChangesResponse(Struct):

@@ -46,6 +46,7 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         RouteSpec(POST, "/keys/transaction", keys.transaction, operations.WRITE_KEYS, fast=True),
         RouteSpec(GET, "/keys/watch", keys.watch, operations.WATCH_KEYS),
         RouteSpec(GET, "/keys/history", keys.history, operations.GET_KEY_HISTORY),
+        RouteSpec(GET, "/keys/quota", keys.quota, operations.GET_KEY_QUOTA),
         RouteSpec(GET, "/keys/version", versions.get, operations.GET_KEY_VERSION),
         RouteSpec(GET, "/keys/preview-delete", versions.preview_deletion, operations.PREVIEW_KEY_DELETION),
         RouteSpec(GET, "/keys/preview-undo", versions.preview_undo, operations.PREVIEW_KEY_UNDO),

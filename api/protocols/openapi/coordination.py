@@ -217,6 +217,14 @@ OPERATIONS = (
         {"prefix": "config/", "since": "0"},
     ),
     CoordinationOperation(
+        "getKeyQuota",
+        "Read what is left of the quotas of keys",
+        "For checking a series of writes before the first. Lists the teams whose keys the caller may read.",
+        schemas.KeyQuotaQuery,
+        schemas.KeyQuotaResponse,
+        {},
+    ),
+    CoordinationOperation(
         "previewKeyDeletion",
         "Preview a deletion of keys",
         "Counts the keys, and says whether their deletion could be undone.",

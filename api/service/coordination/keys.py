@@ -196,7 +196,10 @@ class KeyService:
                 end = after.find(separator, len(prefix)) if separator else -1
                 if end < 0:
                     entry = keys.by_name[after]
-                    page.entries.append(KeyInfo.of(entry, value=values))
+                    info = KeyInfo.of(entry, value=values)
+                    if entry.session_id is not None:
+                        info.deleted_with_session = keys.is_deleted_with_session(entry)
+                    page.entries.append(info)
                     size += entry.size if values else len(after)
                     continue
                 folder = after[: end + len(separator)]

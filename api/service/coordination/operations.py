@@ -145,6 +145,7 @@ RESTORE_KEYS = Operation(
     audit_subject=("prefixes", "to_revision"),
     openapi="restoreKeys",
 )
+GET_KEY_QUOTA = Operation(name="get-key-quota", permission="write-keys", read_limit="unaffected", openapi="getKeyQuota")
 GET_KEY_VERSION = Operation(
     name="get-key-version", permission="write-keys", read_limit="unaffected", openapi="getKeyVersion"
 )

@@ -144,7 +144,11 @@ class KeyInfo(Struct, gc=False):
     flags: Annotated[int, Meta(description="An unsigned 64-bit number that only clients interpret.")]
     create_revision: Revision
     revision: Revision
-    session: Annotated[str, Meta(description="The key is deleted when this session ends.")] | None
+    session: Annotated[str, Meta(description="The session that owns the key, or holds it as a Consul lock.")] | None
+    deleted_with_session: Annotated[
+        bool | UnsetType,
+        Meta(description="Only in lists, for a key with a session. False if the key stays when that session ends."),
+    ] = UNSET
 
     @classmethod
     def of(cls, entry: KeyEntry, *, value: bool = True) -> KeyInfo:

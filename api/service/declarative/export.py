@@ -161,9 +161,13 @@ class DefinitionReads:
         while readable and (names := registry.keys.names.with_prefix(prefix, name, PAGE_ROWS_MAX)):
             for name in names:
                 entry = registry.keys.by_name.get(name)
-                if entry is not None and entry.session_id is None and name.startswith(readable):
-                    ref = ObjectRef("key", name=name)
+                if entry is None or registry.keys.is_deleted_with_session(entry) or not name.startswith(readable):
+                    continue
+                ref = ObjectRef("key", name=name)
+                if entry.session_id is None:
                     yield ref, key_without_secret(entry, stored_secrets(ref, registry))
+                else:
+                    yield ref, "a Consul session holds it, so only artemis kv export has it"
             await slicer.spend(len(names))
 
     async def _of_services(

@@ -21,7 +21,7 @@ READS = [
     "/api/replication/registry/services.json?regionId=local",
     f"/api/sessions/watch?id={HOLDER}&since=0&wait_ms=0",
     *("/api/keys/version?key=old&revision=3", "/api/keys/preview-undo?revision=2", "/api/keys/preview-delete?key=old"),
-    *("/api/keys/preview-restore?prefix=old&revision=2", "/api/keys/preview-purge?key=old"),
+    *("/api/keys/preview-restore?prefix=old&revision=2", "/api/keys/preview-purge?key=old", "/api/keys/quota"),
     *("/eureka/apps/SHOP/a", "/eureka/instances/a"),
     *(f"/v1/agent/{path}" for path in ("checks", "members", "services", "service/one")),
     "/v1/agent/health/service/id/one",
