@@ -5,13 +5,12 @@ from __future__ import annotations
 import base64
 import json
 import sys
-from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from artemis.api.cli.api_client import REQUEST_ID, connect, need_leader, read, warn_of_expiry, write
-from artemis.api.cli.commands.kv_impact import assess
+from artemis.api.cli.commands.kv_impact import plan_import
 from artemis.api.cli.commands.kv_import import read_export
 from artemis.api.cli.commands.kv_versions import (
     KEY,
@@ -25,6 +24,7 @@ from artemis.api.cli.commands.kv_versions import (
 from artemis.api.cli.commands.snapshots import read_backup
 from artemis.api.cli.options import CliGroup, options
 from artemis.api.cli.output import (
+    EXIT_UNKNOWN,
     EXIT_USAGE,
     CommandError,
     hint,
@@ -36,16 +36,16 @@ from artemis.api.cli.output import (
 )
 from artemis.api.cli.permissions import skip_denied_discovery
 from artemis.api.cli.progress import DELAY_S, progress_bar
-from artemis.api.cli.streams import FILE_OR_DASH, read_input
+from artemis.api.cli.streams import FILE_OR_DASH, STANDARD, read_input
 from artemis.api.service.coordination import limits
 from artemis.api.service.text import counted
 from artemis.errors import ArtemisError
+from artemis.sorted_names import common_prefix
+from artemis.text_files import has_windows_line_end
 
 if TYPE_CHECKING:
-    from artemis.client import KeyEntry, Put
+    from artemis.client import KeyEntry
 
-STEP_OVERHEAD_BYTES = 64
-"""Upper bound on the bytes that encoding adds to the key and value of one transaction step."""
 _EXPECTED_REVISION = click.option(
     "--expected-revision",
     metavar="REVISION",
@@ -93,6 +93,9 @@ def get(name: str, revision: int | None) -> None:
     help="Take the value and flags that KEY had at this revision.",
 )
 @click.option("--flags", type=click.IntRange(0, 2**64 - 1), help="A number to store with the value. The default is 0.")
+@click.option(
+    "--force", is_flag=True, help="Accept a VALUE that begins with @ or ends with a carriage return, or an empty stdin."
+)
 @_EXPECTED_REVISION
 @REQUEST_ID
 def put(
@@ -101,10 +104,11 @@ def put(
     file: str | None,
     from_revision: int | None,
     flags: int | None,
+    force: bool,
     expected_revision: int | None,
     request_id: str | None,
 ) -> None:
-    """Write VALUE, the content of --file, or an earlier value to KEY.
+    """Write VALUE, the content of --file, or an earlier value to KEY. With - as VALUE, read it from stdin.
 
     Example: artemis kv put config/orders/limit 50
     """
@@ -112,13 +116,15 @@ def put(
         raise CommandError("give either VALUE or --file or --from-revision", EXIT_USAGE)
     if file is not None:
         data = read_input(file, limits.KEY_VALUE_BYTES_MAX)
+    elif value == STANDARD:
+        data = read_input(STANDARD, limits.KEY_VALUE_BYTES_MAX)
+        if not data and not force:  # a pipeline has failed, or there is none
+            raise _value_error("on standard input is empty")
     elif value is not None:
-        if value == "-":
-            warn("The value is the character -. Unlike consul kv put, this does not read stdin; use --file - for that.")
-        elif value.startswith("@") and value != "@":
-            warn("The value is stored with its @. Unlike consul kv put, this reads no file; use --file PATH for that.")
-        elif value.endswith("\r") and "\n" not in value:
-            warn("The value ends with a carriage return, as from an env file with Windows line endings.")
+        if value.startswith("@") and value != "@" and not force:
+            raise _value_error("begins with @, but only --file PATH reads a file")
+        if has_windows_line_end(value) and not force:
+            raise _value_error("ends with a carriage return, as from an env file with Windows line endings")
         data = value.encode(errors="surrogateescape")  # the bytes of the argument, whatever their encoding
     else:
         earlier = _existing_entry(name, from_revision)
@@ -129,15 +135,22 @@ def put(
     show(result, [f"wrote {printable(name)} at revision {result['revision']}"])
 
 
+def _value_error(problem: str) -> CommandError:
+    return CommandError(f"the value {problem}; nothing was changed. To store it as it is, use --force", EXIT_USAGE)
+
+
 @kv.command()
 @KEY
 @click.option(
     "--prefix", is_flag=True, help="Delete all keys that begin with KEY. For example, pay also matches payroll/."
 )
 @click.option("--dry-run", is_flag=True, help="List the keys that would be deleted.")
+@click.option("--force", is_flag=True, help="Delete a prefix although it is too large to undo.")
 @_EXPECTED_REVISION
 @REQUEST_ID
-def delete(name: str, prefix: bool, dry_run: bool, expected_revision: int | None, request_id: str | None) -> None:
+def delete(
+    name: str, prefix: bool, dry_run: bool, force: bool, expected_revision: int | None, request_id: str | None
+) -> None:
     """Delete KEY, and print how to undo that.
 
     Example: artemis kv delete config/orders/limit
@@ -149,6 +162,8 @@ def delete(name: str, prefix: bool, dry_run: bool, expected_revision: int | None
     if dry_run:
         _preview_deletion(name, prefix, expected_revision)
         return
+    if prefix and not force:
+        _refuse_irreversible_deletion(name)
     result = _write("keys/delete", {"prefix" if prefix else "key": name}, expected_revision, request_id)
     if prefix:
         text = f"deleted {counted(result['deleted'], 'key')}"
@@ -157,6 +172,17 @@ def delete(name: str, prefix: bool, dry_run: bool, expected_revision: int | None
     show(result, [printable(text)])
     if result["deleted"]:
         hint_undo(result["revision"], result.get("undoable", "disabled"))
+
+
+def _refuse_irreversible_deletion(prefix: str) -> None:
+    need_leader()
+    preview = read("keys/preview-delete", prefix=prefix)
+    if preview["undoable"] == "too-large":
+        raise CommandError(
+            f"the deletion of {counted(preview['deleted'], 'key')} could not be undone: {NOT_UNDOABLE['too-large']}; "
+            "nothing was changed. Save the keys with artemis kv export, and use --force",
+            code="irreversible",
+        )
 
 
 def _preview_deletion(name: str, is_prefix: bool, expected_revision: int | None) -> None:
@@ -237,6 +263,8 @@ def watch(prefix: str, since: int | None) -> None:
 def export(prefix: str, from_backup: str | None) -> None:
     """Print the keys that begin with PREFIX as of one revision, in the JSON format of consul kv export.
 
+    Keys that are deleted when their session ends are left out.
+
     Example: artemis kv export config/ > keys.json
     """
     if from_backup is None:
@@ -244,52 +272,77 @@ def export(prefix: str, from_backup: str | None) -> None:
         delay_s = DELAY_S if sys.stdout is not None and sys.stdout.isatty() else 0
         with connect() as client, progress_bar("Exporting", is_measured=False, delay_s=delay_s):
             skip_denied_discovery(client)
-            entries = [(each.key, each.flags, each.value, each.session) for each in client.keys.list(prefix)]
+            listed = client.keys.list(prefix)
+            entries = [(each.key, each.flags, each.value) for each in listed]
+        ephemeral = _ephemeral_keys([each.key for each in listed if each.session is not None])
     else:
         backup, _ = read_backup(from_backup)
-        entries = [(each.key, each.flags, each.value, each.session_id) for each in backup.registry.keys.entries(prefix)]
+        keys = backup.registry.keys
+        entries = [(each.key, each.flags, each.value) for each in keys.entries(prefix)]
+        ephemeral = {each.key for each in keys.entries(prefix) if keys.is_deleted_with_session(each)}
     rows = [
         {"key": key, "flags": flags, "value": base64.b64encode(value).decode()}
-        for key, flags, value, session in entries
-        if session is None
+        for key, flags, value in entries
+        if key not in ephemeral
     ]
-    if left_out := len(entries) - len(rows):
-        warn(f"Left out {counted(left_out, 'key')} that a session owns.")
+    if ephemeral:
+        hint(f"Left out {counted(len(ephemeral), 'key')} that would be deleted at the end of a session.")
     click.echo(json.dumps(rows, indent="\t"))
+
+
+def _ephemeral_keys(held: list[str]) -> set[str]:
+    """Return those of the sorted keys with a session that are deleted when it ends, or have been meanwhile."""
+    if not held:
+        return set()
+    need_leader()
+    rows = read("keys", prefix=common_prefix(held[0], held[-1]), values="false")["entries"]
+    # A node of version 0.9.0 omits the field. Its keys are all exported, as Consul does, so that none is lost.
+    return set(held) - {row["key"] for row in rows if not row.get("deleted_with_session")}
 
 
 @kv.command("import")
 @click.argument("file", type=FILE_OR_DASH)
-def import_keys(file: str) -> None:
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Let null values empty keys, drop Consul's namespaces, and import more than can be undone.",
+)
+def import_keys(file: str, force: bool) -> None:
     """Write the keys in FILE, from artemis kv export or consul kv export; - for stdin.
 
-    The whole file is checked first. Other keys stay. A large file takes several transactions.
+    The whole file is checked first, also against the quotas. Other keys stay. A large file takes several transactions.
 
     Example: artemis kv import keys.json
     """
     with progress_bar("Checking", is_measured=False, delay_s=DELAY_S):
-        steps, warnings, valueless = read_export(file)
-        batches = list(_batches(steps))
-        impact = assess(batches, valueless)
-    for warning in warnings:
+        content = read_export(file, drop_scopes=force)
+        plan = plan_import(content.steps, content.valueless, force=force)
+    for warning in content.warnings:
         warn(warning)
-    impact.warn_if_irreversible()
-    written = 0
-    revisions = []
+    total, written = len(content.steps), 0
+    revisions: list[int] = []
     try:
-        with connect() as client, progress_bar("Importing", delay_s=0 if len(batches) > 1 else DELAY_S) as progress:
-            for batch in batches:
-                revisions.append(client.keys.transaction(batch))
+        with (
+            connect() as client,
+            progress_bar("Importing", delay_s=0 if len(plan.batches) > 1 else DELAY_S) as progress,
+        ):
+            for batch in plan.batches:
+                revisions.append(client.keys.transaction(batch, expected_revisions=plan.conditions_of(batch)))
                 written += len(batch)
-                progress.set(written, len(steps))
-    except ArtemisError as exc:
-        impact.warn_of_emptied(steps[:written])
-        error = to_command_error(exc)
-        done = f"{written} of {counted(len(steps), 'key')} were written before that; repeating the command is safe"
-        raise CommandError(f"{error.message}; {done}", error.exit_code, error.code) from exc
+                progress.set(written, total)
+    except (ArtemisError, KeyboardInterrupt) as exc:
+        if isinstance(exc, ArtemisError):
+            error = to_command_error(exc)
+        else:
+            error = CommandError("interrupted", EXIT_UNKNOWN, "interrupted")
+        # The undo is part of the error, so that --quiet and --json keep it.
+        done = f"{written} of {counted(total, 'key')} were written before that"
+        if error.exit_code == EXIT_UNKNOWN:
+            done += ", and the next ones may have been (see artemis kv history)"
+        message = f"{error.message}; {done}; repeating the command is safe{plan.undo_advice(revisions)}"
+        raise CommandError(message, error.exit_code, error.code) from exc
     show({"imported": written, "revisions": revisions}, [f"imported {counted(written, 'key')}"])
-    impact.warn_of_emptied(steps)
-    impact.hint_reversal(steps, revisions)
+    plan.hint_reversal(content.steps, revisions)
 
 
 def _write(path: str, body: dict[str, Any], expected_revision: int | None, request_id: str | None) -> dict[str, Any]:
@@ -316,21 +369,6 @@ def _existing_entry(key: str, revision: int | None) -> KeyEntry:
         message = f"there is no key {key!r}" if revision is None else f"there was no key {key!r} at revision {revision}"
         raise CommandError(message, code="not-found")
     return entry
-
-
-def _batches(steps: list[Put]) -> Iterator[list[Put]]:
-    """Split steps into transactions within the limits."""
-    batch: list[Put] = []
-    batch_bytes = 0
-    for step in steps:
-        step_bytes = len(step.key.encode()) + len(step.value) + STEP_OVERHEAD_BYTES
-        if len(batch) == limits.OPERATIONS_MAX or batch_bytes + step_bytes > limits.TRANSACTION_BYTES_MAX:
-            yield batch
-            batch, batch_bytes = [], 0
-        batch.append(step)
-        batch_bytes += step_bytes
-    if batch:
-        yield batch
 
 
 def _show_change(kind: str, key: str, revision: int, entry: KeyEntry | None) -> None:

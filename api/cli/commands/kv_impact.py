@@ -1,18 +1,20 @@
-"""What ``artemis kv import`` replaces, and whether the cluster can retain enough versions to undo it."""
+"""Checks ``artemis kv import`` before its first write: what it replaces, and whether it fits and can be undone."""
 
 from __future__ import annotations
 
 from base64 import b64decode
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from artemis.api.cli.api_client import PatientReader, connect, need_leader, read, timeout_s
+from artemis.api.cli.commands.kv_quotas import read_quotas
 from artemis.api.cli.commands.kv_versions import hint_restore
 from artemis.api.cli.options import options
-from artemis.api.cli.output import hint, warn
-from artemis.api.cli.permissions import is_denied, write_prefixes
+from artemis.api.cli.output import EXIT_USAGE, CommandError, hint
+from artemis.api.cli.permissions import write_prefixes
+from artemis.api.cli.removals.quoting import command_line
 from artemis.api.service.coordination import limits
 from artemis.api.service.text import counted, size_text
 from artemis.errors import ArtemisError
@@ -26,20 +28,21 @@ FROM_BACKUP = "artemis kv export --from-backup reads earlier values from a backu
 MANY_KEYS = 100
 """From this many keys on, a request for each could outnumber the pages of the default quota of keys."""
 SHORT_PAGE_ROWS = 50
+STEP_OVERHEAD_BYTES = 64
+"""Upper bound on the bytes that encoding adds to the key and value of one transaction step."""
 
 Row = Mapping[str, Any]
 
 
 @dataclass
-class Impact:
-    """What is known of an import before its first write. The reads are best-effort."""
+class ImportPlan:
+    """The transactions of an import, and what is known before the first."""
 
-    valueless: set[str]
-    """The keys whose value in the file is null or missing."""
-    with_content: set[str] | None = None
-    """The subset of ``valueless`` with a non-empty value in the cluster, or None if it was not read."""
+    batches: list[list[Put]]
+    expected_revisions: dict[str, int] = field(default_factory=dict)
+    """The revisions at which the keys without a value in the file were found empty, or with 0 missing."""
     room_bytes: int | None = None
-    """The size of the versions that the cluster can retain for this caller. None if that is unknown."""
+    """The size of the versions that the cluster can retain for this caller. None if it is certainly enough."""
     needed_bytes: int = 0
     """The most memory that the versions take while the import is made and then undone, oldest revision first."""
     overwritten: int = 0
@@ -48,22 +51,20 @@ class Impact:
     def exceeds_room(self) -> bool:
         return self.room_bytes is not None and self.needed_bytes > self.room_bytes
 
-    def warn_if_irreversible(self) -> None:
-        if self.exceeds_room and self.overwritten and self.room_bytes:  # 0: the operator has turned versions off
-            needed, room = size_text(self.needed_bytes), size_text(self.room_bytes)
-            warn(
-                f"This import overwrites {counted(self.overwritten, 'key')}, and cannot be undone completely: that "
-                f"takes {needed} of versions, but your share of key_versions_bytes is {room}. {FROM_BACKUP}"
-            )
+    def conditions_of(self, batch: Sequence[Put]) -> dict[str, int]:
+        """The conditions that keep a null from emptying a key that somebody has written since the check."""
+        return {step.key: self.expected_revisions[step.key] for step in batch if step.key in self.expected_revisions}
 
-    def warn_of_emptied(self, written: Sequence[Put]) -> None:
-        """Warn of the written keys that had content, but no value in the file."""
-        suspects, verb = (self.valueless, "may have lost") if self.with_content is None else (self.with_content, "lost")
-        if emptied := [step.key for step in written if step.key in suspects]:
-            warn(
-                f"{counted(len(emptied), 'key')} {verb} {'its' if len(emptied) == 1 else 'their'} content, because the "
-                f"value in the file is null or missing, as for {emptied[0]!r}. See artemis kv history."
-            )
+    def undo_advice(self, revisions: Sequence[int]) -> str:
+        """The end of the message about a failed import. Sends no request, because the cluster may be down."""
+        if not revisions:
+            return ""
+        if self.exceeds_room and self.overwritten:
+            return f". The versions do not suffice to undo that; {FROM_BACKUP}"
+        advice = f". To undo that, run {command_line('kv undo', [str(revisions[0])])}"
+        if len(revisions) > 1:
+            advice += f" and then the same for each of these revisions: {' '.join(map(str, revisions[1:]))}"
+        return advice
 
     def hint_reversal(self, steps: Sequence[Put], revisions: Sequence[int]) -> None:
         """Say how to revert an import that took several revisions. Each way is tried in a dry run first."""
@@ -80,30 +81,73 @@ class Impact:
             hint(f"The import took {len(revisions)} revisions, and kv undo may not revert them all. {advice}")
 
 
-def assess(batches: Sequence[Sequence[Put]], valueless: set[str]) -> Impact:
-    """Compare the transactions of an import with the cluster's keys. Prints nothing."""
-    impact = Impact(valueless)
-    steps = [step for batch in batches for step in batch]
-    if not steps or options().quiet:
-        return impact
+def plan_import(steps: list[Put], valueless: set[str], *, force: bool) -> ImportPlan:
+    """Compare an import with the cluster's keys. Raises ``CommandError`` if it would lose data or exceed a quota."""
+    if not steps:
+        return ImportPlan([])
     need_leader()
-    try:
-        if is_denied("write-keys", steps[0].key):
-            return impact
-        room_bytes = read("keys/preview-delete", key=steps[0].key)["room_bytes"]
-        surely_fits = len(steps) * 2 * limits.KEY_VALUE_BYTES_MAX <= room_bytes
-        wanted = valueless if surely_fits else {step.key for step in steps}
-        current = _read_entries(wanted, with_values=False)
-        impact.with_content = {key for key in valueless if key in current and current[key]["size"]}
-        if not surely_fits:
-            needed_bytes, overwritten = _version_bytes(batches, current)
-            if room_bytes and needed_bytes > room_bytes and overwritten:
-                # Identical puts need no versions. Only the values tell which those are.
-                needed_bytes, overwritten = _version_bytes(batches, _read_entries(wanted, with_values=True))
-            impact.room_bytes, impact.needed_bytes, impact.overwritten = room_bytes, needed_bytes, overwritten
-    except ArtemisError:
-        pass  # the write reports the cause
-    return impact
+    allowed = tuple(write_prefixes())
+    # This read requires the permission to write. Ask about a key that the token does not cover, if there is one, so
+    # that the node denies it before anything is written.
+    probe = next((step.key for step in steps if not step.key.startswith(allowed)), steps[0].key)
+    room_bytes = read("keys/preview-delete", key=probe)["room_bytes"]
+    guarded = set() if force else valueless
+    plan = ImportPlan(list(_batches(steps, guarded)))
+
+    # Reading the current keys is slow, so skip it if the import fits whatever they are.
+    quotas = read_quotas() if len(plan.batches) > 1 else None  # one transaction is refused as a whole
+    fits_quotas = quotas is None or quotas.excess(steps, {}) is None
+    fits_versions = len(steps) * 2 * limits.KEY_VALUE_BYTES_MAX <= room_bytes
+    wanted = guarded if fits_quotas and fits_versions else {step.key for step in steps}
+    current = _read_entries(wanted, with_values=False)
+
+    if emptied := sorted(key for key in guarded if key in current and current[key]["size"]):
+        raise CommandError(
+            f"{counted(len(emptied), 'key')} with content would be emptied, because the value in the file is null or "
+            f'missing, as for {emptied[0]!r}; nothing was changed. If that is intended, write "" or use --force',
+            EXIT_USAGE,
+        )
+    plan.expected_revisions = {key: current[key]["revision"] if key in current else 0 for key in guarded}
+
+    if quotas is not None and not fits_quotas:
+        sizes = {key: row["size"] for key, row in current.items()}
+        if excess := quotas.excess(steps, sizes):
+            raise CommandError(f"{excess}; nothing was changed", code="quota")
+        # Each transaction must fit too, so the values that shrink go first.
+        steps = sorted(steps, key=lambda step: len(step.value) >= sizes.get(step.key, 0))
+        plan.batches = list(_batches(steps, guarded))
+
+    if not fits_versions:
+        plan.room_bytes = room_bytes
+        plan.needed_bytes, plan.overwritten = _version_bytes(plan.batches, current)
+        if room_bytes and plan.exceeds_room and plan.overwritten:
+            # Identical puts need no versions. Only the values tell which those are.
+            plan.needed_bytes, plan.overwritten = _version_bytes(plan.batches, _read_entries(wanted, with_values=True))
+    if room_bytes and plan.exceeds_room and plan.overwritten and not force:  # 0: the operator has turned versions off
+        raise CommandError(
+            f"this import overwrites {counted(plan.overwritten, 'key')}, and cannot be undone completely: that takes "
+            f"{size_text(plan.needed_bytes)} of versions, but your share of key_versions_bytes is "
+            f"{size_text(room_bytes)}; nothing was changed. Save the keys with artemis kv export, and use --force",
+            code="irreversible",
+        )
+    return plan
+
+
+def _batches(steps: list[Put], guarded: set[str]) -> Iterator[list[Put]]:
+    """Split steps into transactions within the limits. The keys in ``guarded`` also get a condition."""
+    batch: list[Put] = []
+    batch_bytes = 0
+    for step in steps:
+        step_bytes = len(step.key.encode()) + len(step.value) + STEP_OVERHEAD_BYTES
+        if step.key in guarded:
+            step_bytes *= 2
+        if len(batch) == limits.OPERATIONS_MAX or batch_bytes + step_bytes > limits.TRANSACTION_BYTES_MAX:
+            yield batch
+            batch, batch_bytes = [], 0
+        batch.append(step)
+        batch_bytes += step_bytes
+    if batch:
+        yield batch
 
 
 def _read_entries(keys: set[str], *, with_values: bool) -> dict[str, Row]:
@@ -113,7 +157,10 @@ def _read_entries(keys: set[str], *, with_values: bool) -> dict[str, Row]:
     # Short pages bound the other keys that are read along with each wanted one. Many keys get full pages instead,
     # because a request for each of them would take longer than listing what lies between them.
     limit = limits.PAGE_ROWS_MAX if len(keys) >= MANY_KEYS else min(len(keys), SHORT_PAGE_ROWS)
-    for permitted in sorted(write_prefixes()):
+    for permitted in (
+        *sorted(write_prefixes()),
+        "",
+    ):  # keys are left for "" only if the cluster does not enforce access
         if covered := [key for key in unread if key.startswith(permitted)]:
             rows = _list_from_each(covered, limit, with_values=with_values)
             found |= {each["key"]: each for each in rows if each["key"] in keys}
@@ -145,7 +192,7 @@ def _just_before(key: str) -> str:
 
 
 def _version_bytes(batches: Sequence[Sequence[Put]], current: Mapping[str, Row]) -> tuple[int, int]:
-    """Return ``Impact.needed_bytes``, and the number of existing keys that change."""
+    """Return ``ImportPlan.needed_bytes``, and the number of existing keys that change."""
     from artemis.key_versions import estimate_write_bytes
 
     needed_bytes = overwritten = 0

@@ -31,10 +31,19 @@ class _Entry(NamedTuple):
     has_value: bool
 
 
-def read_export(file: str) -> tuple[list[Put], list[str], set[str]]:
+class Export(NamedTuple):
+    """The content of a file."""
+
+    steps: list[Put]
+    warnings: list[str]
+    valueless: set[str]
+    """The keys whose value in the file is null or missing. Consul writes an empty value that way."""
+
+
+def read_export(file: str, *, drop_scopes: bool) -> Export:
     """Read and parse a file, or standard input. Raises ``CommandError``."""
     try:
-        return parse_export(read_input(file, IMPORT_BYTES_MAX))
+        return parse_export(read_input(file, IMPORT_BYTES_MAX), drop_scopes=drop_scopes)
     except ValueError as exc:
         problem = str(exc)
     except MemoryError:  # the size limit is for the largest quotas, which need a large machine
@@ -45,11 +54,8 @@ def read_export(file: str) -> tuple[list[Put], list[str], set[str]]:
     raise CommandError(f"{input_name(file)}: {problem}", EXIT_USAGE)
 
 
-def parse_export(data: bytes) -> tuple[list[Put], list[str], set[str]]:
-    """Return the writes in a file, warnings about what they do not preserve, and the keys that have no value in it.
-
-    Raises ``ValueError``.
-    """
+def parse_export(data: bytes, *, drop_scopes: bool = False) -> Export:
+    """Raises ``ValueError``. ``drop_scopes``: accept keys in the namespaces and partitions of Consul Enterprise."""
     try:
         rows = json.loads(decode_text(data))
     except RecursionError as exc:
@@ -66,8 +72,13 @@ def parse_export(data: bytes) -> tuple[list[Put], list[str], set[str]]:
         except InvalidInput as exc:
             raise ValueError(f"entry {number}: {exc}; nothing was changed") from exc
         entries.append(entry)
+    if not drop_scopes and (scoped := next((entry for entry in entries if entry.scope), None)):
+        raise ValueError(
+            f"{scoped.step.key!r} is in {scoped.scope}, but Artemis has one key space, in which other tokens may read "
+            "it and other keys may have its name; nothing was changed. To import it there, use --force"
+        )
     valueless = {entry.step.key for entry in entries if not entry.has_value}
-    return [entry.step for entry in entries], _warnings(entries), valueless
+    return Export([entry.step for entry in entries], _warnings(entries), valueless)
 
 
 def _collision(entry: _Entry, earlier: _Entry, earlier_number: int) -> InvalidInput:
@@ -80,12 +91,6 @@ def _collision(entry: _Entry, earlier: _Entry, earlier_number: int) -> InvalidIn
 
 def _warnings(entries: list[_Entry]) -> list[str]:
     warnings = []
-    if scoped := [entry for entry in entries if entry.scope]:
-        example = f"{scoped[0].step.key!r} in {scoped[0].scope}"
-        warnings.append(
-            "Namespaces and partitions are not kept, because Artemis has one key space. "
-            f"This affects {len(scoped)} of the keys, such as {example}."
-        )
     if locked := [entry for entry in entries if entry.is_locked]:
         warnings.append(
             "Sessions are not kept, so locked keys become ordinary keys that never expire. "

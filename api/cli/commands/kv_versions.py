@@ -235,6 +235,7 @@ def purge(name: str, prefix: bool, dry_run: bool, request_id: str | None) -> Non
     if dry_run:
         need_leader()
         result = read("keys/preview-purge", **selection)
+        _require_match(name, result)
         rows = [(each["key"], each["revision"], each["size"], _YES_NO[each["readable"]]) for each in result["values"]]
         summary = f"would purge {counted(result['purged'], 'earlier value')} of {printable(name)}"
         show(result, [*table(("KEY", "REVISION", "BYTES", "READABLE"), *rows), summary])
@@ -244,10 +245,16 @@ def purge(name: str, prefix: bool, dry_run: bool, request_id: str | None) -> Non
             hint("To keep a readable one, first make it current: artemis kv put KEY --from-revision REVISION")
     else:
         result = dict(write("keys/purge", selection, request_id).content)
+        _require_match(name, result)
         show(result, [f"purged {counted(result['purged'], 'earlier value')} of {printable(name)}"])
     if result["exists"]:
         hint("The current value stays. To erase it too, delete the key and purge it again.")
     if result["purged"] and not dry_run:
         hint("Earlier backups and the members' data directories still contain the bytes. Change a leaked secret.")
-    elif not (result["purged"] or result["exists"]):
-        warn("Nothing was retained under this name. Check its spelling; a folder requires --prefix.")
+
+
+def _require_match(name: str, purge_result: Mapping[str, Any]) -> None:
+    """Fail if a purge has found no key, because the secret that it was meant for is then still readable."""
+    if not (purge_result["purged"] or purge_result["exists"]):
+        advice = "check its spelling; a folder requires --prefix"
+        raise CommandError(f"nothing is retained under {name!r}: {advice}", code="not-found")

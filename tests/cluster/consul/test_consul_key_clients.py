@@ -140,6 +140,7 @@ IMPORTED_BY_BOTH = [
     '[{"key": "a", "namespace": "", "partition": null}]',
 ]
 REFUSED_BY_BOTH = [
+    '[{"key": "a", "namespace": "team"}]',  # it takes Consul Enterprise, or --force
     "",
     '{"key": "a"}',
     '[{"value": "eA=="}]',
@@ -152,7 +153,6 @@ DIFFERENCES = {
     '[{"key": "a"}, {"key": "a", "value": "eA=="}]': "consul",  # the last entry wins
     '[{"key": "a", "Key": "b"}]': "consul",
     '[{"key": "/a"}]': "artemis",
-    '[{"key": "a", "namespace": "team"}]': "artemis",  # it takes Consul Enterprise
 }
 """Files that only one of the commands imports."""
 

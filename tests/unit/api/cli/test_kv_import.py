@@ -1,7 +1,8 @@
-"""The files that ``artemis kv import`` accepts, and what it says about the parts that it cannot keep."""
+"""The files that ``artemis kv import`` accepts, and what it checks before its first write."""
 
 import base64
 import json
+import re
 import textwrap
 from pathlib import Path
 
@@ -13,7 +14,10 @@ from hypothesis import strategies as st
 from artemis.api.cli.commands import kv
 from artemis.api.cli.commands.kv_import import parse_export
 from artemis.client import Put
+from artemis.coordination.commands import SetCoordinationQuota
+from artemis.coordination.model import CoordinationQuota
 from tests.support.applying import Site
+from tests.support.coordination import encoded
 
 KEYS = st.dictionaries(
     st.text("aA/é ", min_size=1, max_size=5), st.tuples(st.binary(max_size=80), st.sampled_from([0, 1, 2**64 - 1]))
@@ -73,44 +77,116 @@ def test_a_key_in_two_scopes_is_refused_before_any_write(site, scope):
     assert f"also in entry 2; here in {scope} 'team' and there in the default namespace" in printed
 
 
-def test_what_is_not_kept_is_reported_on_stderr(site):
-    Path("keys.json").write_text(json.dumps([{"Key": "a", "Namespace": "team"}, {"Key": "b", "Session": "adf4"}]))
-    printed = site.run("kv import keys.json")
-    assert (site.stdout, list(site.keys())) == ("imported 2 keys\n", ["a", "b"])
-    assert "warning: Namespaces and partitions are not kept" in printed
-    assert "warning: Sessions are not kept" in printed
-
-
-def import_rows(site, rows, code=0):
+def import_rows(site, rows, code=0, flags=""):
+    """Import the rows, and return the output. Unless ``code`` is 0, the command must change nothing."""
     Path("keys.json").write_text(json.dumps(rows))
-    return site.run("kv import keys.json", code)
+    line = f"kv import keys.json {flags}"
+    return site.refused(line, code) if code else site.run(line)
 
 
+def rows_of(folder, count, size=1):
+    return [{"key": f"{folder}/{number:04}", "value": encoded(bytes(size))} for number in range(count)]
+
+
+def test_a_namespace_is_dropped_only_on_purpose(site):
+    rows = [{"Key": "a", "Namespace": "team"}, {"Key": "b", "Session": "adf4"}]
+    assert "'a' is in namespace 'team'" in import_rows(site, rows, 2)
+    assert "warning: Sessions are not kept" in import_rows(site, rows, flags="--force")
+    assert (site.stdout, list(site.keys())) == ("imported 2 keys\n", ["a", "b"])
+
+
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("no_value", [{"value": None}, {"Value": None}, {}])
-def test_keys_that_lose_their_content_to_a_null_are_counted(site, no_value):
-    full = [f"{folder}/{number:04}" for folder in "az" for number in range(600)]  # more than a page
-    import_rows(site, [{"key": "a/empty", "value": ""}, *({"key": key, "value": "eA=="} for key in full)])
-    rows = [{"key": key, **no_value} for key in ("a/empty", "a/new", *full[2:])]
-    printed = import_rows(site, [*rows, {"key": full[0], "value": ""}])
-    assert site.stdout == "imported 1201 keys\n"
-    assert "warning: 1198 keys lost their content" in printed
-    assert [key for key, value in site.keys().items() if value] == [full[1]]
-    assert "warning" not in import_rows(site, rows)
+def test_a_null_is_refused_unless_its_key_is_empty_or_new(site, no_value):
+    full = rows_of("a", 600) + rows_of("z", 600)  # more than a page
+    import_rows(site, [{"key": "a/empty", "value": ""}, *full])
+    harmless = [{"key": "a/empty", **no_value}, {"key": "a/new", **no_value}, {"key": "a/0000", "value": ""}]
+    rows = harmless + [{"key": row["key"], **no_value} for row in full[1:]]
+    assert "1199 keys with content would be emptied" in import_rows(site, rows, 2, "--quiet")
+    import_rows(site, harmless)
+    assert [key for key, value in site.keys().items() if not value] == ["a/empty", "a/0000", "a/new"]
+    import_rows(site, rows, flags="--force")
+    assert not any(site.keys().values())
 
 
-def test_a_failed_import_counts_only_the_keys_that_it_has_emptied(site):
-    import_rows(site, [{"key": f"{folder}/{number}", "value": "eA=="} for folder in "ab" for number in range(200)])
-    token = site.post("tokens/create", id="ci", right="none", write_keys=["a/"])["token"]
-    site.credentials = {"authorization": f"Bearer {token}"}
-    assert "lost" not in import_rows(site, [{"key": "a/0"}, {"key": "b/0"}], 4)
-    printed = import_rows(site, [{"key": key} for key in sorted(site.keys())], 4)
-    assert f"warning: {list(site.keys().values()).count(b'')} keys lost their content" in printed
+def test_a_null_does_not_empty_a_key_that_is_written_after_the_check(site):
+    site.before_request = lambda request: request.method == "POST" and site.post("keys/put", key="a", value="eA==")
+    Path("keys.json").write_text('[{"key": "a"}]')
+    site.run("kv import keys.json", 1)
+    assert site.keys() == {"a": b"x"}
 
 
-def test_without_the_earlier_values_every_null_is_reported(site):
-    def fail_reads(request):
-        if request.method == "GET":
+def test_nothing_is_imported_if_the_current_values_cannot_be_read(site):
+    def fail_listing(request):
+        if request.url.path == "/api/keys":
             raise httpx.ConnectError("refused")
 
-    site.before_request = fail_reads
-    assert "warning: 1 key may have lost its content" in import_rows(site, [{"key": "a"}, {"key": "b", "value": ""}])
+    site.before_request = fail_listing
+    Path("keys.json").write_text('[{"key": "a"}]')
+    site.run("kv import keys.json", 3)
+    assert site.keys() == {}
+
+
+def set_quota(site, **quota):
+    site.commit(SetCoordinationQuota(CoordinationQuota(**quota)))
+
+
+@pytest.mark.parametrize(
+    ("quota", "team", "limit"),
+    [
+        ({"keys": 300}, None, "quota_keys"),
+        ({"key_bytes": 2_100}, None, "quota_key_bytes"),
+        ({"keys": 3_000}, {"name": "pay", "keys": ["a/", "b/"]}, "the share of team 'pay'"),
+        ({"key_bytes": 21_000}, {"name": "pay", "keys": ["a/", "b/"]}, "the share of team 'pay'"),
+        ({"keys": 3_000}, {"name": "-"}, "the share of"),
+    ],
+)
+def test_an_import_may_fill_a_quota_but_not_exceed_it(site, quota, team, limit):
+    set_quota(site, **quota)
+    if team:
+        site.post("teams/set", **team, share="10%")
+        site.post("teams/set", name="other", keys=["c/"])
+        import_rows(site, rows_of("c", 400))
+    import_rows(site, rows_of("a", 100))
+    token = site.post("tokens/create", id="ci", right="none", write_keys=["a/", "b/"])["token"]
+    site.credentials = {"authorization": f"Bearer {token}"}
+    assert "other" not in site.api.send("GET", "/api/keys/quota", headers=site.credentials).text
+    for flags in "--quiet", "--force":
+        assert limit in import_rows(site, rows_of("a", 150) + rows_of("b", 151), 1, flags)
+    import_rows(site, rows_of("a", 150) + rows_of("b", 150))
+
+
+def test_an_import_frees_room_before_it_needs_it(site):
+    set_quota(site, key_bytes=25_000)
+    import_rows(site, rows_of("z", 200, size=100))
+    import_rows(site, rows_of("a", 200, size=100) + rows_of("z", 200))
+    assert len(site.keys()) == 400
+
+
+def test_the_prefixes_of_teams_are_read_to_the_last_page(site, monkeypatch):
+    set_quota(site, keys=1_000)
+    monkeypatch.setattr("artemis.api.service.teams.key_quotas.PAGE_NAMES_MAX", 2)
+    site.post("teams/set", name="first", keys=["a/", "b/", "c/"])
+    site.post("teams/set", name="last", keys=["z/"], share="10%")
+    assert "'last'" in import_rows(site, rows_of("z", 200), 1)
+
+
+@pytest.mark.parametrize("cause", ["a node without the quota route", "an outage", "Ctrl-C"])
+def test_an_import_that_fails_midway_prints_its_undo(site, cause):
+    def interfere(request):
+        if cause == "a node without the quota route":
+            request.url = request.url.copy_with(path=request.url.path.replace("quota", "unknown"))
+        elif len(site.keys()) > 200:
+            raise KeyboardInterrupt if cause == "Ctrl-C" else httpx.ConnectError("refused")
+
+    set_quota(site, keys=300 if cause.startswith("a node") else 1_000)
+    import_rows(site, rows_of("a", 50, size=2))
+    before = site.keys()
+    Path("keys.json").write_text(json.dumps(rows_of("a", 400)))
+    site.before_request = interfere
+    printed = site.run("kv import keys.json --quiet", {"an outage": 3, "Ctrl-C": 5}.get(cause, 1))
+    site.before_request = lambda request: None
+    assert "256 of 400 keys were written" in printed
+    for revision in re.search(r"artemis kv undo (\d+) .* revisions: (\d+)$", printed).groups():
+        site.run(f"kv undo {revision}")
+    assert site.keys() == before

@@ -86,7 +86,9 @@ def test_a_deletion_and_its_dry_run_say_truly_whether_it_can_be_undone(site, mon
     revision = put(site, *(f"k/{number}" for number in range(count)), value=bytes(1_000)) + 1
     assert ("could not be undone" in site.run("kv delete --prefix k/ --dry-run")) == bool(cause)
     said = {None: "To undo", "too large": "cannot be undone: it has over", "off": "cannot be undone: versions require"}
-    assert said[cause] in site.run("kv delete --prefix k/")
+    if cause == "too large":
+        assert "--force" in site.refused("kv delete --prefix k/ --quiet", 1)
+    assert said[cause] in site.run("kv delete --prefix k/" + (" --force" if cause == "too large" else ""))
     assert (cause or "restored 3 keys") in site.run(f"kv undo {revision}", 1 if cause else 0)
 
 
@@ -183,9 +185,30 @@ def test_a_large_import_names_its_revisions_and_a_folder_is_purged_only_as_a_pre
     for revision in site.run("kv import keys.json").partition(":")[2].split():
         site.run(f"kv undo {revision}")
     assert site.keys() == {}
-    assert "a folder requires --prefix" in site.run("kv purge k/")
+    assert "a folder requires --prefix" in site.run("kv purge k/", 1)
     monkeypatch.setattr(key_versions, "PURGE_VERSIONS_MAX", 299)
     assert "purge longer prefixes" in site.run("kv purge k/ --prefix", 2)
     monkeypatch.setattr(key_versions, "PURGE_VERSIONS_MAX", 300)
     assert "purged 150 earlier values" in site.run("kv purge k/ --prefix")
     assert b"hunter2" not in saved(site.node.registry)
+
+
+def test_an_export_has_the_held_keys_that_outlast_their_session(site):
+    def consul_put(path, content=b""):
+        return site.api.send("PUT", f"/v1/{path}", content=content, headers=site.credentials).json()
+
+    def exported(line):
+        site.run(line)
+        return [row["key"] for row in json.loads(site.stdout)]
+
+    sessions = {
+        name: consul_put("session/create", json.dumps({"Behavior": name}))["ID"] for name in ("release", "delete")
+    }
+    for name, session in sessions.items():
+        assert consul_put(f"kv/k/{name}?acquire={session}", b"v") is True
+    put(site, "k/plain")
+    put(site, "k/owned", session=site.post("sessions/create")["session"]["id"])
+    Path("backup").write_bytes(saved(site.node.registry))
+    assert exported("kv export") == exported("kv export --from-backup backup") == ["k/plain", "k/release"]
+    assert "Left out key k/release: a Consul session holds it" in site.run("export -")
+    assert not Path("-").exists()

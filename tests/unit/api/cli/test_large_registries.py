@@ -230,10 +230,10 @@ def test_a_service_is_gone_from_the_reports_with_its_last_rule(site, is_deleted)
 # Imports
 
 
-def import_values(site, size, count=1_000, code=0):
+def import_values(site, size, count=1_000, code=0, flags=""):
     rows = [{"key": f"k{number}", "value": encoded(b"%d" % size + bytes(size))} for number in range(count)]
     Path("keys.json").write_text(json.dumps(rows))
-    return site.run("kv import keys.json", code)
+    return site.run(f"kv import keys.json {flags}", code)
 
 
 def limit_versions(site, size):
@@ -252,14 +252,14 @@ def limit_versions(site, size):
         (1_000, 10, 1_500_000, True),
     ],
 )
-def test_an_import_warns_first_or_else_its_advice_works(site, capsys, old, new, budget, fits):
+def test_an_import_is_refused_or_else_its_advice_works(site, old, new, budget, fits):
     limit_versions(site, budget)
     assert "warning" not in import_values(site, old)
-    before, early = site.keys(), []
-    site.before_request = lambda request: early.append(capsys.readouterr().err) if request.method == "POST" else None
-    printed = import_values(site, new)
-    site.before_request = lambda request: None
-    assert ("overwrites 1000 keys, and cannot be undone completely" in early[0]) != fits
+    before = site.keys()
+    if not fits:
+        assert "overwrites 1000 keys, and cannot be undone completely" in import_values(site, new, code=1)
+        assert site.keys() == before
+    printed = import_values(site, new, flags="" if fits else "--force")
     advice = re.search(r"one by one: (.*)", printed)
     assert (advice is not None) == fits
     for revision in advice[1].split() if fits else ():
@@ -267,7 +267,7 @@ def test_an_import_warns_first_or_else_its_advice_works(site, capsys, old, new, 
     assert (site.keys() == before) == fits
 
 
-def test_an_import_of_the_same_values_does_not_warn(site):
+def test_an_import_of_the_same_values_needs_no_force(site):
     limit_versions(site, 600_000)
     import_values(site, 1_000)
     assert "warning" not in import_values(site, 1_000)
@@ -276,8 +276,8 @@ def test_an_import_of_the_same_values_does_not_warn(site):
 def test_a_backup_is_advised_only_for_overwritten_keys(site):
     limit_versions(site, 102_400)
     assert "--from-backup" not in import_values(site, 10)
-    printed = import_values(site, 11)
-    assert "--from-backup" in printed
+    printed = import_values(site, 11, code=1)
+    assert "--from-backup" in import_values(site, 11, flags="--force")
     assert 0 < int(re.search(r"key_versions_bytes is (\d+) KiB", printed)[1]) <= 100
 
 
@@ -304,7 +304,7 @@ def import_without_values(site, monkeypatch, names):
 
     monkeypatch.setattr(site, "_handle", counting)
     Path("keys.json").write_text(json.dumps([{"key": name} for name in names]))
-    return site.run("kv import keys.json"), sizes
+    return site.run("kv import keys.json", 2 if set(names) & set(site.keys()) else 0), sizes
 
 
 def test_an_import_waits_for_a_slow_listing(site, monkeypatch):
@@ -319,7 +319,7 @@ def test_an_import_waits_for_a_slow_listing(site, monkeypatch):
     store_keys(site, ["a", "b"])
     monkeypatch.setattr(site, "_connect", connect)
     Path("keys.json").write_text(json.dumps([{"key": "a"}, {"key": "b"}]))
-    assert "2 keys lost their content" in site.run("kv import keys.json")
+    assert "2 keys with content would be emptied" in site.run("kv import keys.json", 2)
 
 
 OTHERS = [f"data/{number:04}" for number in range(5_000)]
@@ -346,7 +346,7 @@ def test_a_small_import_lists_few_other_keys_wherever_they_are(site, monkeypatch
 def test_a_large_import_needs_no_more_requests_than_one_listing(site, monkeypatch, names, pages):
     store_keys(site, OTHERS)
     printed, sizes = import_without_values(site, monkeypatch, names)
-    assert (len(sizes), f"{len(names)} keys lost their content" in printed) == (pages, True)
+    assert (len(sizes), f"{len(names)} keys with content would be emptied" in printed) == (pages, True)
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -358,7 +358,7 @@ def test_an_import_finds_every_key_that_it_overwrites(site, monkeypatch, seed):
     stored, imported = rng.sample(names, 150), rng.sample(names, 40)
     store_keys(site, stored)
     printed, _ = import_without_values(site, monkeypatch, imported)
-    assert f"{len(set(stored) & set(imported))} keys lost their content" in printed
+    assert f"{len(set(stored) & set(imported))} keys with content would be emptied" in printed
 
 
 # Progress

@@ -1,5 +1,6 @@
-"""Values that are probably not meant literally get a warning, and are used as they are."""
+"""Values that are probably not meant literally are refused, or get a warning."""
 
+import io
 import json
 from pathlib import Path
 
@@ -41,25 +42,51 @@ def test_structured_values_and_the_content_of_files_get_no_warning(document, tex
         assert env_file_warning("NAME", value) is None
 
 
-@pytest.mark.parametrize(("value", "is_warned"), [("-", True), ("@s3cret", True), ("@", False), ("a@b-", False)])
-def test_kv_put_warns_of_what_consul_would_read_from_elsewhere(site, value, is_warned):
-    printed = site.run(f"kv put a {value}")
-    assert ("use --file" in printed, "s3cret" in printed) == (is_warned, False)
-    assert site.stdout.startswith("wrote a at")
+@pytest.mark.parametrize(
+    ("value", "is_refused"),
+    [("@s3cret", True), ("s3cret\r", True), ("@", False), ("a@b-", False), ("a\r\nb\r", False), ('"json"', False)],
+)
+def test_kv_put_refuses_a_value_that_is_probably_not_meant_literally(site, value, is_refused):
+    if is_refused:
+        printed = site.refused(f"kv put a '{value}'")
+        assert ("--force" in printed, "s3cret" in printed) == (True, False)
+    site.run(f"kv put a '{value}' {'--force' if is_refused else ''}")
     assert site.keys() == {"a": value.encode()}
 
 
-@pytest.mark.parametrize(("value", "is_warned"), [("s3cret\r", True), ("a\r\nb\r", False), ('"json"', False)])
-def test_kv_put_warns_of_a_final_carriage_return(site, value, is_warned):
-    assert ("carriage return" in site.run(f"kv put a '{value}'")) == is_warned
-    assert site.keys() == {"a": value.encode()}
+def test_kv_put_reads_a_dash_from_stdin(site, monkeypatch):
+    def pipe(data):
+        monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(data)))
+
+    for data in b"\xff\r\n", b"-":
+        pipe(data)
+        site.run("kv put a -")
+        assert site.keys() == {"a": data}
+    pipe(b"")
+    assert "--force" in site.refused("kv put a -")
+    site.run("kv put a - --force")
+    Path("-").write_text("file")
+    site.run("kv put b --file ./-")
+    assert site.keys() == {"a": b"", "b": b"file"}
+    monkeypatch.setattr("sys.stdin", None)
+    assert "standard input is closed" in site.run("kv put a -", 2)
+
+
+def test_convert_config_writes_a_dash_to_stdout(site):
+    Path("old.toml").write_text('[server]\nlisten_addr = "127.0.0.1:8080"')
+    site.run("convert-config old.toml -")
+    printed = site.stdout
+    assert not Path("-").exists()
+    site.run("convert-config old.toml ./-")
+    assert Path("-").read_text() == printed
 
 
 def test_apply_warns_once_for_each_variable(site, monkeypatch):
     monkeypatch.setenv("PASSWORD", "s3cret\r")
     for name in "ab":
         Path(f"{name}.yaml").write_text(f"set: s\nkeys: [{{key: {name}, value: {{env: PASSWORD}}}}]")
-    printed = site.run("apply -f .")
+    assert "PASSWORD ends with a carriage return; --force" in site.refused("apply -f .")
+    printed = site.run("apply -f . --force")
     assert "warning: a.yaml:2: keys[0].value: PASSWORD has a carriage return" in printed
     assert (printed.count("PASSWORD has"), "s3cret" in printed, "warning" in site.stdout) == (1, False, False)
     assert site.keys() == {"a": b"s3cret\r", "b": b"s3cret\r"}

@@ -32,6 +32,7 @@ TOKENS = {
 DB = "db db-1 --url tcp://127.0.0.1:1 --permanent"
 COMMANDS = (
     "kv import keys.json",
+    "kv import keys.json --force",
     "kv get k/000",
     "kv export k/",
     "kv list",
@@ -123,7 +124,15 @@ def test_only_the_request_that_ends_a_command_is_denied(site, run, monkeypatch, 
 def test_an_import_advises_a_restore_if_its_token_may_run_it(site, run, monkeypatch, name, has_hint):
     monkeypatch.setenv("ARTEMIS_TOKEN", site.post("tokens/create", id=name, **TOKENS[name])["token"])
     code, printed, denials = run("kv import keys.json")
-    assert (code, denials, "kv restore k/" in printed, "1 key lost" in printed) == (0, [], has_hint, True)
+    assert (code, denials, "1 key with content" in printed) == (2, [], True)
+    code, printed, denials = run("kv import keys.json --force")
+    assert (code, denials, "kv restore k/" in printed) == (0, [], has_hint)
+
+
+def test_an_import_with_a_forbidden_key_writes_none(site, run, monkeypatch):
+    monkeypatch.setenv("ARTEMIS_TOKEN", site.post("tokens/create", id="ci", **TOKENS["keys"])["token"])
+    Path("keys.json").write_text(json.dumps([{"key": key} for key in (*(f"k/{n}" for n in range(200)), "other")]))
+    assert (run("kv import keys.json")[0], list(site.keys())) == (4, ["k/000"])
 
 
 @pytest.mark.parametrize("name", ["registrar", "operator", "prefix-operator", "admin"])
