@@ -191,6 +191,8 @@ def _run_examples_of_coordination(unchecked) -> None:
         assert response.status_code == 200, name
         # The restore returns to the deletion that the undo has just reverted.
         empty = EMPTY | {"restored", "session_keys"} if "restore" in name.lower() else EMPTY
+        if name == "getKeyQuota":  # this node has no teams
+            empty = EMPTY | {"without_team", "prefixes"}
         assert all(value not in (False, None, []) for field, value in response.json().items() if field not in empty)
         case.validate_response(response, checks=CHECKS)
         if name == "createSession":

@@ -143,6 +143,7 @@ def other_reads(service):
         yield f"/v1/{path}", None
     for path in ("sessions", "locks", "locks/history", "primaries", "keys/history", "keys/watch?since=now&wait_ms=0"):
         yield f"/api/{path}", None
+    yield "/api/keys/quota", None
     for section in ("instances", "rules", "keys"):
         yield f"/api/apply/definitions?section={section}&prefix={service}", None
     yield "/v3/discovery:endpoints", {"resource_names": [service]}
