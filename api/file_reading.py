@@ -9,8 +9,6 @@ from typing import IO
 
 FILE_BYTES_MAX = 1024 * 1024
 """Limit on a file of settings or credentials."""
-PEM_BYTES_MAX = 16 * 1024 * 1024
-"""Limit on a bundle of certificates or a revocation list."""
 
 _PIECE_BYTES = 1024 * 1024
 

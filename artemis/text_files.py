@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import json
 
+PEM_BYTES_MAX = 16 * 1024 * 1024
+"""Limit on a bundle of certificates or a revocation list."""
+
 _INDENTATION = " \t\N{NO-BREAK SPACE}"
 
 

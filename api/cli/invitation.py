@@ -13,8 +13,8 @@ from typing import IO
 import msgspec
 
 from artemis.api.cli.output import EXIT_USAGE, CommandError
-from artemis.api.file_reading import PEM_BYTES_MAX, read_file
-from artemis.text_files import decode_text
+from artemis.api.file_reading import read_file
+from artemis.text_files import PEM_BYTES_MAX, decode_text
 
 VERSION = 1
 FILE_BYTES_MAX = 1024 * 1024

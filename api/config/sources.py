@@ -172,7 +172,7 @@ def _check_placement(path: Path, content: str, document: Mapping[str, object]) -
 
     ``access = "enforce"`` would otherwise become metadata, and leave the node open.
     """
-    headers = _TABLE_HEADER.findall(content)
+    headers = list(dict.fromkeys(_TABLE_HEADER.findall(content)))
     for table in headers:
         entries = document.get(table)
         is_known = any(key == table or key.startswith(f"{table}_") for key in settings())

@@ -10,9 +10,10 @@ from artemis.api.config.permissions import read_failure
 from artemis.api.config.rules import read_private
 from artemis.api.config.settings import Config
 from artemis.api.config.table import ConfigError, flatten, format_value, quote
+from artemis.api.file_reading import read_file
 from artemis.consensus.tls.certificates import Certificates, TlsFiles, TlsPolicy
 from artemis.errors import InvalidInput
-from artemis.text_files import pem_problem
+from artemis.text_files import PEM_BYTES_MAX, pem_problem
 
 _PEM_CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
 
@@ -46,7 +47,7 @@ def read_check_cas(config: Config) -> str | None:
         return None
     content = b""
     try:
-        content = path.read_bytes()
+        content = read_file(path, PEM_BYTES_MAX)
         # Keep only the certificates: the ssl module requires ASCII, and a bundle's comments may have other characters.
         pem = b"\n".join(_PEM_CERTIFICATE.findall(content)).decode("ascii")
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem)
@@ -68,7 +69,7 @@ def check_import_certificate(config: Config) -> None:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(cert_file, key_file, password="")
     except ssl.SSLError as exc:
         for setting, path in ("import_cert_file", cert_file), ("import_key_file", key_file):
-            if path.is_file() and (problem := pem_problem(path.read_bytes())):
+            if path.is_file() and (problem := pem_problem(read_file(path, PEM_BYTES_MAX))):
                 raise config_error(config, InvalidInput(setting, problem)) from exc
         rule = "must be a PEM certificate that belongs to import_key_file"
         raise config_error(config, InvalidInput("import_cert_file", rule)) from exc

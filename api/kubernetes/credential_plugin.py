@@ -20,7 +20,8 @@ import httpx2
 import msgspec
 from lightkube import ConfigError
 
-from artemis.api.file_reading import PEM_BYTES_MAX, read_file
+from artemis.api.file_reading import read_file
+from artemis.text_files import PEM_BYTES_MAX
 
 API_VERSIONS = tuple(f"client.authentication.k8s.io/{version}" for version in ("v1", "v1beta1", "v1alpha1"))
 TIMEOUT_S = 30.0

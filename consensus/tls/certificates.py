@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from artemis.consensus.tls.validation import client_error, link_error
 from artemis.errors import InvalidInput
-from artemis.text_files import pem_problem
+from artemis.text_files import PEM_BYTES_MAX, pem_problem
 
 if TYPE_CHECKING:
     from cryptography import x509
@@ -157,10 +157,16 @@ def _problems(contexts: Contexts, policy: TlsPolicy) -> dict[str, str]:
 def _read(files: TlsFiles) -> list[bytes]:
     contents = []
     for field, path in zip(files._fields, files, strict=True):
+        if path is None:
+            contents.append(b"")
+            continue
         try:
-            contents.append(b"" if path is None else path.read_bytes())
+            with path.open("rb") as file:
+                contents.append(file.read(PEM_BYTES_MAX + 1))
         except OSError as exc:
             raise InvalidInput(f"tls_{field}", f"cannot be read: {exc.strerror}") from exc
+        if len(contents[-1]) > PEM_BYTES_MAX:
+            raise InvalidInput(f"tls_{field}", f"must have at most {PEM_BYTES_MAX} bytes")
     return contents
 
 

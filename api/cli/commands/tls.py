@@ -14,9 +14,10 @@ import click
 from artemis.api.cli.extras import require_extra
 from artemis.api.cli.options import CliGroup
 from artemis.api.cli.output import EXIT_USAGE, CommandError, show
-from artemis.api.file_reading import PEM_BYTES_MAX, read_file
+from artemis.api.file_reading import read_file
 from artemis.api.repeatable_options import repeatable_option
 from artemis.api.service.endpoints import parse_host
+from artemis.text_files import PEM_BYTES_MAX
 
 if TYPE_CHECKING:
     from artemis.api.cli.authority import CertificateAuthority
