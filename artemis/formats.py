@@ -1,7 +1,7 @@
 """The history of the log format. Each constant is the first format in which one rule applies.
 
-A leader uses a format only when all members read it. The first entry in a new format changes the rules on every node at
-the same index (``State.log_format``), so members of different versions can run side by side. Old entries must replay as
+A leader uses the newest format only when all members read it. The first entry in a new format changes the rules on
+every node at the same index (``State.log_format``), so two versions can run side by side. Old entries must replay as
 their release applied them, so code keeps both the old and the new behaviour: ``if state.log_format >= formats.QUOTA``.
 
 A snapshot has the log format of its state. New commands and parts have no constant here: they declare their

@@ -67,7 +67,7 @@ class Projection(NamedTuple):
 def project(loads: Mapping[str, MemberLoad | None], voters: Collection[str]) -> Iterator[Projection]:
     """Yield the usage of every limit at every member: as it is, and after each loss that leaves a quorum.
 
-    ``loads`` has the members that serve clients. A member of an older version reports None, and is assumed to have the
+    ``loads`` has the members that serve clients. One that reports no load has None, and is assumed to have the
     mean load. The clients of a lost member are assumed to spread evenly over the remaining voters only, because they
     may not know the learners.
     """

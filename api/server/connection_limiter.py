@@ -39,7 +39,7 @@ More would use up the file descriptors that the journal and the connections betw
 ALWAYS_SERVED: Final = frozenset(("/livez", "/health", "/readyz", "/metrics", "/artemis/api/status/node.json"))
 """Health and metrics paths, served even on a refused connection.
 
-Clients and members of version 0.1.0 use ``node.json`` as their health probe.
+Clients use ``node.json`` as their health probe.
 """
 
 RETRY_AFTER: Final = "1"

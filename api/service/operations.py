@@ -319,7 +319,7 @@ GET_DOCUMENT = Operation(name="openapi", permission=None)
 CONSOLE = Operation(name="console", permission=None)
 GET_METRICS = Operation(name="metrics", permission="read")
 GET_SERVICE_METRICS = Operation(name="service-metrics", permission="read", read_limit="applied")
-# Public, because it serves as a probe, and members of version 0.1.0 call it.
+# Public, because it serves as a probe.
 NODE_STATUS = Operation(name="status", permission=None)
 CLUSTER_STATUS = Operation(name="status", permission="read", read_limit="unaffected", rate_limit="get-cluster")
 LIST_LEASES = Operation(name="status", permission="read", read_limit="applied", rate_limit="get-leases")

@@ -60,7 +60,7 @@ class ConsulKeys:
     def view(self, principal: Principal | None, topic: Topic) -> KeyView:
         """The entries for a key or prefix.
 
-        Keys that ``principal`` may not read look absent, as every key did before version 0.4.0.
+        Keys that ``principal`` may not read look absent.
         """
         authorizer, keys = self._services.authorizer, self._node.registry.keys
         denial = authorizer.prefix_denial(principal, "read-keys", topic.name)
