@@ -114,12 +114,12 @@ def put(
     """
     if [value, file, from_revision].count(None) != 2:
         raise CommandError("give either VALUE or --file or --from-revision", EXIT_USAGE)
-    if file is not None:
-        data = read_input(file, limits.KEY_VALUE_BYTES_MAX)
-    elif value == STANDARD:
+    if STANDARD in (value, file):
         data = read_input(STANDARD, limits.KEY_VALUE_BYTES_MAX)
         if not data and not force:  # a pipeline has failed, or there is none
             raise _value_error("on standard input is empty")
+    elif file is not None:
+        data = read_input(file, limits.KEY_VALUE_BYTES_MAX)
     elif value is not None:
         if value.startswith("@") and value != "@" and not force:
             raise _value_error("begins with @, but only --file PATH reads a file")

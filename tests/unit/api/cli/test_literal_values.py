@@ -64,6 +64,7 @@ def test_kv_put_reads_a_dash_from_stdin(site, monkeypatch):
         assert site.keys() == {"a": data}
     pipe(b"")
     assert "--force" in site.refused("kv put a -")
+    assert "--force" in site.refused("kv put a --file -")
     site.run("kv put a - --force")
     Path("-").write_text("file")
     site.run("kv put b --file ./-")
