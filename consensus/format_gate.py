@@ -86,7 +86,7 @@ class FormatGate:
         elif peer in self.refused:
             self.refused[peer] = report
         elif len(self.refused) < PEERS_MAX:
-            log.error("%s", _refusal(peer, report))
+            log.error("%s", self._refusal(peer, report))
             self.refused[peer] = report
             self.outbox.muted.add(peer)
 
@@ -110,19 +110,21 @@ class FormatGate:
     def refusals(self) -> Iterator[str]:
         """Yield a message about each refused member."""
         for peer, report in sorted(self._refused_members().items()):
-            yield _refusal(peer, report)
+            yield self._refusal(peer, report)
 
     def _refused_members(self) -> dict[str, StateDigest]:
         return {peer: self.refused[peer] for peer in self.core.peers() if peer in self.refused}
 
-
-def _refusal(peer: str, report: StateDigest) -> str:
-    if report.readable_format >= PREVIOUS_FORMAT:
+    def _refusal(self, peer: str, report: StateDigest) -> str:
+        if report.readable_format >= PREVIOUS_FORMAT:
+            return (
+                f"{peer} is refused, because its upgrade_hold keeps log format {report.format}: remove that setting,"
+                f" which finalizes the upgrade to {PREVIOUS_RELEASE}"
+            )
+        cause = f"{peer} is refused, because it runs a release before {PREVIOUS_RELEASE}"
+        if self.stored_format >= PREVIOUS_FORMAT:
+            return f"{cause}: upgrade that member"
         return (
-            f"{peer} is refused, because its upgrade_hold keeps log format {report.format}: remove that setting, which"
-            f" finalizes the upgrade to {PREVIOUS_RELEASE}"
+            f"{cause}: upgrade the cluster to {PREVIOUS_RELEASE} first, or stop all members and start them with this"
+            " version"
         )
-    return (
-        f"{peer} is refused, because it runs a release before {PREVIOUS_RELEASE}: upgrade the cluster to"
-        f" {PREVIOUS_RELEASE} first, or stop all members and start them with this version"
-    )

@@ -188,6 +188,7 @@ def test_an_old_member_gets_no_entry_that_it_cannot_read_until_it_is_upgraded():
     assert members.stored_formats() == {"n1": PREVIOUS_FORMAT, "n2": PREVIOUS_FORMAT, "n3": OLD}
     (warning,) = members.status("n1").warnings
     assert warning.startswith("n3 is refused")
+    assert warning.endswith("upgrade that member")
 
     members.upgrade("n3")
     cluster.world.run_for(5)
