@@ -1,4 +1,4 @@
-"""Leadership moves in both directions between this version and 0.5.0, which does not measure its links."""
+"""Leadership moves in both directions between this version and the previous release."""
 
 from functools import partial
 
@@ -7,16 +7,15 @@ import pytest
 from jepsen_lite.cluster import READY_S, Cluster
 from jepsen_lite.waiting import eventually_async
 from tests.cluster.calls import calls_on, checked, succeeded
-from tools.releases import ReleaseUnavailable, releases
+from tools.releases import ReleaseUnavailable, previous_release
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.anyio]
 
 
 @pytest.fixture
 def older():
-    (release,) = [each for each in releases() if each.version == "0.5.0"]
     try:
-        return release.install() / "artemis-node"
+        return previous_release().install() / "artemis-node"
     except ReleaseUnavailable as exc:
         pytest.skip(str(exc))
 

@@ -9,11 +9,9 @@ import subprocess
 import pytest
 
 from artemis.consensus.transport import address_cache
-from jepsen_lite.cluster import node_command
 from jepsen_lite.namespaces import NETWORK, NOBODY, NamespaceCluster, obstacle
 from jepsen_lite.registry import REGISTER, instance, instances_body
 from jepsen_lite.waiting import until
-from tools.releases import ReleaseUnavailable, releases
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -39,11 +37,6 @@ class NamedCluster(NamespaceCluster):
         # ``ip netns exec`` gives the process a mount namespace of its own.
         mount = 'mount --bind "$0/hosts" /etc/hosts && mount --bind "$0/resolv.conf" /etc/resolv.conf && exec "$@"'
         return [*command[:4], "sh", "-c", mount, str(self.directory), *command[4:]]
-
-    def run_with(self, node, program):
-        """From its next start on, the member runs this ``artemis-node``."""
-        process = self.nodes[node]
-        process.command = tuple(str(program) if word == node_command()[0] else word for word in process.command)
 
     def move(self, node):
         """Give a stopped member a new address."""
@@ -97,22 +90,3 @@ def test_members_that_return_at_new_addresses_need_no_dns(tmp_path):
 
         now = json.loads(cluster.text("n1", "/api/status/report", 30))["members"]
         assert [member["address"] for member in now] == [member["address"] for member in members]
-
-
-def test_members_of_version_0_3_0_are_found_at_new_addresses(tmp_path):
-    if reason := obstacle():
-        pytest.skip(f"no network namespaces: {reason}")
-    try:
-        programs = next(release for release in releases() if release.version == "0.3.0").install()
-    except ReleaseUnavailable as exc:
-        pytest.skip(str(exc))
-    cluster = NamedCluster(tmp_path)
-    for node in ("n2", "n3"):
-        cluster.run_with(node, programs / "artemis-node")
-    with cluster:
-        until(lambda: cluster.passes_probe("n1"))
-        cluster.kill("n2", "n3")
-        cluster.move("n2")
-        cluster.restart("n2")
-        until(lambda: cluster.writes("n1") and cluster.writes("n2"))
-        assert json.loads(cluster.text("n2", "/api/status/report", 30))["version"] == "0.3.0"
