@@ -22,6 +22,8 @@ from tests.support.processes import signal_group_unless_gone
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.needs("tofu")]
 
 CONFIGURATION, COMMANDS = programs.snippets("OpenTofu", programs.PAGE.with_name("consul.md"))
+# Later commands run in other shells, and must use the recipe's token too.
+RECIPE = COMMANDS.replace("\ntofu init", '\necho "export CONSUL_HTTP_TOKEN=$CONSUL_HTTP_TOKEN" >token\ntofu init')
 SERVICE, KEY, STATE = "billing-db", "config/billing/pool-size", "tofu/billing"
 DATABASE_HOST = "127.0.0.20"
 SETTLE_S = 120
@@ -105,10 +107,8 @@ def consul(project):
 
 
 def test_the_recipe_applies_under_a_state_lock_and_destroys(project, client):
-    # Later commands run in other shells, and must use the recipe's token too.
-    script = COMMANDS.replace("\ntofu init", '\necho "export CONSUL_HTTP_TOKEN=$CONSUL_HTTP_TOKEN" >token\ntofu init')
     log = project.directory / "apply.log"
-    with project.shell(script, log) as apply:
+    with project.shell(RECIPE, log) as apply:
         until(lambda: "Enter a value" in log.read_text() or apply.poll() is not None, "apply prompts", SETTLE_S)
         assert apply.poll() is None, log.read_text()
         assert client.keys.get(f"{STATE}/.lock").session
@@ -144,7 +144,7 @@ def test_a_check_block_is_not_run_and_keeps_its_status(project, client, consul):
             timeout  = "1s"
           }}"""
         project.main.write_text(project.main.read_text().replace("port = 5432", check))
-        project.run(COMMANDS)
+        project.run(RECIPE)
 
         # The node probes a later check with the same interval three times, so it has had time for the first one.
         probed = {"Name": "control", "Check": {"TCP": f"{HOST}:{control.getsockname()[1]}", "Interval": "1s"}}
@@ -159,7 +159,7 @@ def test_a_check_block_is_not_run_and_keeps_its_status(project, client, consul):
 
     project.main.write_text(project.main.read_text().replace("check {", 'check {\nstatus = "passing"'))
     # The provider plans no change if only the status differs.
-    project.run(COMMANDS.replace("tofu apply", "tofu apply -replace=consul_service.db"))
+    project.run(". ./token; tofu apply -replace=consul_service.db")
     assert [each.status for each in client.lookup(SERVICE).instances] == ["up"], "although the port is closed"
 
 
