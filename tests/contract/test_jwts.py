@@ -181,6 +181,9 @@ def test_issuers_with_one_url_keep_their_tokens_and_sessions_apart(site):
     assert [site.call(each, "sessions/renew", session).status_code for each in callers] == [200, 403, 403, 403]
 
 
+ONLY_BOB = [{"name": "sub", "value": "bob"}]
+
+
 @pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("change", "status"),
@@ -190,7 +193,7 @@ def test_issuers_with_one_url_keep_their_tokens_and_sessions_apart(site):
         (lambda site: site.add_issuer(jwks={"keys": [jwk("k1")]}, audiences=["other"]), 401),
         (lambda site: setattr(site, "now_ms", NOW_MS + 600_000), 401),
         (lambda site: site.admin("tokens/delete", {"id": "people"}), 403),
-        (lambda site: site.admin("tokens/update", {"id": "people", "claims": [{"name": "sub", "value": "bob"}]}), 403),
+        (lambda site: site.admin("tokens/update", {"id": "people", "claims": ONLY_BOB, "force": True}), 403),
     ],
 )
 def test_the_cache_outlives_nothing_that_a_jwt_depends_on(site, change, status):
@@ -299,8 +302,12 @@ def test_the_console_shows_each_viewer_behind_a_proxy_its_own_page(site):
 
 
 @pytest.mark.slow
-def test_a_login_that_only_the_proxy_knows_keeps_the_console_open_to_an_address():
+def test_a_login_that_only_the_proxy_knows_keeps_the_console_open_to_an_address_unless_it_is_a_jwt():
     site = Company(anonymous_read=("192.0.2.0/24",))
-    for login in (PROXY_LOGIN, f"Bearer {site.jwt(iss='urn:proxy')}", "Bearer of-the-proxy"):
-        assert site.ask("/ui/", method="GET", authorization=login).status_code == 200
+    for login, status in (
+        (PROXY_LOGIN, 200),
+        ("Bearer of-the-proxy", 200),
+        (f"Bearer {site.jwt(iss='urn:proxy')}", 401),
+    ):
+        assert site.ask("/ui/", method="GET", authorization=login).status_code == status
         assert site.ask("/ui/", method="GET", authorization=login, address="10.0.0.1").status_code in (401, 403)
