@@ -17,6 +17,7 @@ from artemis.consensus.transport.handshake import (
     NAME_BYTES_MAX,
     NONCE_BYTES,
     PROCESS_MARK,
+    PROOF_BYTES,
     HandshakeRefused,
     PeerProcess,
     RefusalReason,
@@ -186,7 +187,7 @@ def test_a_reflected_proof_is_no_acceptance() -> None:
     dialer, listener = pair()
     proof = dialer.receive(listener.receive(dialer.hello()))
     with pytest.raises(HandshakeRefused):
-        dialer.receive(b"\x01" + proof)
+        dialer.receive(b"\x01" + proof[-PROOF_BYTES:])  # the credentials come first
     assert not dialer.done
 
 
