@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 from collections.abc import Mapping
 from urllib.parse import urlsplit
 
@@ -52,10 +53,10 @@ SKIP_REASONS = {
 
 def read_properties(data: bytes) -> dict[str, str]:
     """Parse a file in ISO 8859-1, the encoding of the format. Raises ``ValueError``."""
-    properties = javaproperties.loads(data)
+    properties = javaproperties.loads(data.removeprefix(codecs.BOM_UTF8))  # Windows editors add it
     # Any bytes are valid ISO 8859-1, so a file in another encoding parses, but its keys would all be skipped.
     if not all(key.isascii() and key.isprintable() for key in properties):
-        raise ValueError("has a key that is not printable ASCII; save it as ISO 8859-1, without a byte order mark")
+        raise ValueError("has a key that is not printable ASCII; save it as ISO 8859-1")
     return {key: value.strip() for key, value in properties.items()}
 
 

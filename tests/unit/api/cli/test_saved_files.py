@@ -123,7 +123,13 @@ def test_java_properties_are_latin_1_and_a_value_that_depends_on_it_gets_a_remar
     assert any("region.id: it was read as ISO 8859-1" in remark for remark in report["remarks"])
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+def test_the_byte_order_mark_of_utf_8_changes_nothing_in_java_properties(run) -> None:
+    line = "convert-config java.properties out --force"
+    clean = run(line, {"java.properties": JAVA.encode()})
+    assert (clean[0], run(line, {"java.properties": JAVA.encode("utf-8-sig")})) == (0, clean)
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32"])
 def test_java_properties_whose_keys_would_be_misread_are_refused_by_name(run, encoding) -> None:
     files = {"java.properties": JAVA.encode(), "more.properties": "zone.id=b\n".encode(encoding)}
     code, error = run("convert-config java.properties out --also more.properties", files)
