@@ -12,7 +12,7 @@ import tomllib
 import httpx
 import pytest
 
-from jepsen_lite.cluster import free_ports
+from jepsen_lite.cluster import READY_S, free_ports
 from jepsen_lite.waiting import until
 from tests.releases import reads, surface
 from tests.releases.installation import TIMEOUT_S
@@ -145,7 +145,7 @@ def member_config(release, directory):
 
 def is_ready(port):
     try:
-        return httpx.get(f"http://127.0.0.1:{port}/readyz", trust_env=False).is_success
+        return httpx.get(f"http://127.0.0.1:{port}/readyz", trust_env=False, timeout=READY_S).is_success
     except httpx.TransportError:
         return False
 

@@ -15,7 +15,7 @@ import pytest
 import trustme
 
 from artemis.client import ArtemisClient, Instance, ServiceTransport
-from jepsen_lite.cluster import Cluster, free_ports
+from jepsen_lite.cluster import READY_S, Cluster, free_ports
 from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.support.applications import python_module
@@ -151,7 +151,7 @@ def test_every_preloaded_gunicorn_worker_sees_every_change(run, client, service,
 
     def all_see(count):
         with suppress(httpx.TransportError):
-            pid, *state = httpx.get(f"http://127.0.0.1:{port}/", trust_env=False).json()
+            pid, *state = httpx.get(f"http://127.0.0.1:{port}/", trust_env=False, timeout=READY_S).json()
             seen[pid] = state
             if state == [count, count, False] and len(seen) < 4 and pid not in paused:
                 # Otherwise the kernel may give every connection to the same worker.

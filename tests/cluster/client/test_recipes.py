@@ -15,7 +15,7 @@ import pytest
 import trustme
 
 from artemis.client import ArtemisClient, WatchBookmark, WatchChanges
-from jepsen_lite.cluster import Cluster, free_ports
+from jepsen_lite.cluster import READY_S, Cluster, free_ports
 from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.support.applications import python_module
@@ -321,7 +321,7 @@ def test_gunicorn_with_tls_has_an_https_url(site):
     authority.configure_trust(trusting)
     with site.gunicorn(FLASK, "--certfile=server.pem"):
         until(site.listed)
-        assert httpx.get(site.listed()[0][1], verify=trusting, trust_env=False).text in site.workers()
+        assert httpx.get(site.listed()[0][1], verify=trusting, trust_env=False, timeout=READY_S).text in site.workers()
         assert "Traceback" not in site.log
 
 

@@ -14,7 +14,7 @@ import pytest
 from playwright.sync_api import Browser, Page, expect
 
 from artemis.api.console.pages import PAGES
-from jepsen_lite.cluster import HOST, Cluster, free_ports
+from jepsen_lite.cluster import HOST, READY_S, Cluster, free_ports
 from jepsen_lite.waiting import eventually, until
 from tests.support import programs
 from tests.support.environment import require
@@ -63,7 +63,9 @@ def here(running: Browser, cluster: Cluster) -> str:
 def post(url: str, path: str, body: Mapping[str, object], token: str = "") -> dict[str, Any]:
     """Ask the API for a change."""
     headers = {"authorization": f"Bearer {token}"} if token else {}
-    answer: dict[str, Any] = httpx.post(f"{url}/api/{path}", json=body, headers=headers, trust_env=False).json()
+    answer: dict[str, Any] = httpx.post(
+        f"{url}/api/{path}", json=body, headers=headers, trust_env=False, timeout=READY_S
+    ).json()
     assert (answer.get("response_status") or answer["responseStatus"])["status"] == "success", answer
     return answer
 
@@ -80,7 +82,7 @@ def register(url: str, service: str, **machines: str) -> None:
 
 def look_up(url: str, service: str) -> list[str]:
     """What an application finds."""
-    found = httpx.get(f"{url}/api/discovery/service?service_id={service}", trust_env=False).json()
+    found = httpx.get(f"{url}/api/discovery/service?service_id={service}", trust_env=False, timeout=READY_S).json()
     return [instance["instance_id"] for instance in found["service"]["instances"]]
 
 
@@ -140,7 +142,7 @@ def test_keys_are_edited_without_altering_them_and_a_lock_is_revoked(refused: Pa
     page, key = refused, f"{service}/größe"
 
     def call(path: str, **body: object) -> Any:
-        return httpx.post(f"{here}/api/{path}", json=body, trust_env=False).raise_for_status().json()
+        return httpx.post(f"{here}/api/{path}", json=body, trust_env=False, timeout=READY_S).raise_for_status().json()
 
     def save(value: bytes, typed: str = "") -> bytes:
         """Store ``value``, open it in the editor, type at its end, and return what is saved."""
@@ -151,7 +153,9 @@ def test_keys_are_edited_without_altering_them_and_a_lock_is_revoked(refused: Pa
         page.keyboard.type(typed)
         page.get_by_role("button", name="Save").click()
         expect(page.locator(".done")).to_have_text("Saved.")
-        return b64decode(httpx.get(f"{here}/api/keys/get?key={key}", trust_env=False).json()["entry"]["value"])
+        return b64decode(
+            httpx.get(f"{here}/api/keys/get?key={key}", trust_env=False, timeout=READY_S).json()["entry"]["value"]
+        )
 
     assert save(b"\na\n", "b\n") == b"\na\nb\n"
     assert save(b"\r\na\r\n", "b\n") == b"\r\na\r\nb\r\n"
@@ -240,7 +244,7 @@ def test_a_token_is_created_shown_once_and_revoked(refused: Page, cluster: Clust
 
     def status_with(secret: str) -> int:
         return httpx.get(
-            f"{url}/api/tokens", headers={"authorization": f"Bearer {secret}"}, trust_env=False
+            f"{url}/api/tokens", headers={"authorization": f"Bearer {secret}"}, trust_env=False, timeout=READY_S
         ).status_code
 
     page.goto(f"{url}/ui/new-token")
@@ -542,7 +546,7 @@ def proxied(cluster: Cluster, tmp_path: Path) -> Iterator[str]:
     command = programs.nginx_command(tmp_path, f"server {{ listen {HOST}:{port}; {location} }}")
     with programs.running(tmp_path, *command):
         url = f"http://{HOST}:{port}/registry"
-        eventually(lambda: httpx.get(f"{url}/livez", trust_env=False), "nginx listens")
+        eventually(lambda: httpx.get(f"{url}/livez", trust_env=False, timeout=READY_S), "nginx listens")
         yield url
 
 

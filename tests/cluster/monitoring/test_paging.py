@@ -96,7 +96,9 @@ class Monitoring:
         )
 
     def query(self, expression):
-        response = httpx.get(f"http://{HOST}:{self.port}/api/v1/query", params={"query": expression}, trust_env=False)
+        response = httpx.get(
+            f"http://{HOST}:{self.port}/api/v1/query", params={"query": expression}, trust_env=False, timeout=READY_S
+        )
         assert response.status_code == 200
         return response.json()["data"]["result"]
 
@@ -143,7 +145,9 @@ def post(cluster, path, body):
     def attempt():
         url = cluster.addresses[cluster.running()[0]].url + path
         url = url.replace("http:", "https:") if cluster.tls else url
-        response = httpx.post(url, json=body, headers=cluster.credentials, verify=cluster.tls or True, trust_env=False)
+        response = httpx.post(
+            url, json=body, headers=cluster.credentials, verify=cluster.tls or True, trust_env=False, timeout=READY_S
+        )
         assert response.json().get("response_status", {}).get("status") == "success", response.text
         return True
 
@@ -220,7 +224,7 @@ def test_outages_page_once_and_ordinary_operations_page_nobody(tmp_path):
             watch.wait_for_pages(pages)
             link = watch.links()[down("&lt;!everyone>")]
             assert link == watch.links()["the page for &lt;!everyone> has ended"]
-            assert "<h1>&lt;!everyone&gt;</h1>" in httpx.get(link, trust_env=False).text
+            assert "<h1>&lt;!everyone&gt;</h1>" in httpx.get(link, trust_env=False, timeout=READY_S).text
 
             # The new Prometheus has no data, so it has never seen a member.
             cluster.kill(*cluster.ids)
@@ -300,7 +304,9 @@ def test_one_of_two_clusters_loses_its_quorum(tmp_path):
             us.kill("n1")
             us.restart("n1")
             url = us.addresses["n1"].url + "/metrics/services"
-            assert until(lambda: httpx.get(url, trust_env=False), ignoring=TRANSIENT).status_code == 503
+            assert (
+                until(lambda: httpx.get(url, trust_env=False, timeout=READY_S), ignoring=TRANSIENT).status_code == 503
+            )
             us.heal()
             until(lambda: watch.history()["us", NO_LEADER][-1], seconds=WAIT_S, equals="resolved")
             assert {cluster for cluster, _ in watch.history()} == {"us"}
@@ -318,4 +324,7 @@ def test_the_scrapes_work_with_tls_tokens_and_workers(tmp_path):
         (tmp_path / "ca.pem").write_text(cluster.ca_pem)
         with monitoring(tmp_path, re.sub(r"(?m)^  - job_name.*\n", rf"\g<0>{secure}", config), cluster) as watch:
             watch.wait_for('sum(artemis_service_instances{service_id="payments"}) + sum(artemis:member_up) == 6')
-        assert httpx.get(f"http://{HOST}:{probe_port}/metrics/services", trust_env=False).status_code == 404
+        assert (
+            httpx.get(f"http://{HOST}:{probe_port}/metrics/services", trust_env=False, timeout=READY_S).status_code
+            == 404
+        )

@@ -9,7 +9,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from jepsen_lite.cluster import HOST, Cluster, free_ports
+from jepsen_lite.cluster import HOST, READY_S, Cluster, free_ports
 from jepsen_lite.waiting import eventually
 from tests.support.paths import ROOT
 from tests.support.programs import running
@@ -60,7 +60,7 @@ def test_behind_haproxy_no_request_fails_when_the_leader_is_killed(cluster: Clus
                         failures.append(f"{answer.status_code} {answer.text}")
 
     def balances() -> None:
-        assert httpx.get(f"{url}/readyz").status_code == 200
+        assert httpx.get(f"{url}/readyz", timeout=READY_S).status_code == 200
 
     with running(tmp_path, "haproxy", "-db", "-f", str(tmp_path / "haproxy.cfg")):
         eventually(balances, "HAProxy passes requests on")

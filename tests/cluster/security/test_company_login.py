@@ -11,7 +11,7 @@ import pytest
 from playwright.sync_api import expect
 
 from artemis.api.cli import tools
-from jepsen_lite.cluster import HOST, Cluster, free_ports
+from jepsen_lite.cluster import HOST, READY_S, Cluster, free_ports
 from jepsen_lite.environment import download_environment
 from jepsen_lite.waiting import eventually, until
 from tests.support.environment import require
@@ -73,9 +73,9 @@ def urls(registry, tmp_path, monkeypatch, request):
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
     arguments = issuer, f"{proxy}/oauth2/callback", CLIENT_SECRET, str(lifetime_s or 3_600)
     with running(tmp_path, "node", str(source / "provider.js"), *arguments):
-        eventually(lambda: httpx.get(f"{issuer}/jwks", trust_env=False), "the provider listens")
+        eventually(lambda: httpx.get(f"{issuer}/jwks", trust_env=False, timeout=READY_S), "the provider listens")
         with running(tmp_path, "oauth2-proxy", f"--config={tmp_path / 'proxy.cfg'}"):
-            eventually(lambda: httpx.get(f"{proxy}/ping", trust_env=False), "the proxy listens")
+            eventually(lambda: httpx.get(f"{proxy}/ping", trust_env=False, timeout=READY_S), "the proxy listens")
             yield issuer, proxy, node
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from jepsen_lite.cluster import free_ports
+from jepsen_lite.cluster import READY_S, free_ports
 from jepsen_lite.process import NodeProcess
 from jepsen_lite.reaper import Reaper
 from jepsen_lite.waiting import until
@@ -77,7 +77,9 @@ class Reader:
     def is_ready(self, number):
         context = ssl.create_default_context(cafile=self.directory / "cluster" / "ca.pem")
         with suppress(httpx.TransportError):
-            return httpx.get(f"https://127.0.0.{number}:{self.port}/readyz", verify=context, trust_env=False).is_success
+            return httpx.get(
+                f"https://127.0.0.{number}:{self.port}/readyz", verify=context, trust_env=False, timeout=READY_S
+            ).is_success
         return False
 
 

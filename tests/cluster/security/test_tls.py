@@ -18,7 +18,7 @@ from websockets.asyncio.client import connect
 from artemis.api.cli import tools
 from artemis.api.cli.authority import CertificateAuthority, KeyPair
 from artemis.client import ArtemisClient, AsyncArtemisClient, Instance, Refused
-from jepsen_lite.cluster import HOST, Cluster, free_ports
+from jepsen_lite.cluster import HOST, READY_S, Cluster, free_ports
 from jepsen_lite.process import NodeProcess
 from jepsen_lite.reaper import Reaper
 from jepsen_lite.waiting import eventually_async, until
@@ -86,7 +86,7 @@ async def test_clients_of_each_kind_and_the_members_themselves_use_tls(tls_clust
             assert "orders-1" in str(await asyncio.wait_for(watch.recv(), 10))
 
     async def all_up() -> None:
-        async with httpx.AsyncClient(verify=context) as http:
+        async with httpx.AsyncClient(verify=context, timeout=READY_S) as http:
             answer = (await http.post(urls[2] + UP_NODES, json={})).json()
         assert sorted(node["url"] for node in answer["nodes"] or ()) == sorted(urls)
 
@@ -192,8 +192,8 @@ def test_a_secure_cluster_from_the_files_of_one_command(tmp_path: Path, capsys: 
         (home / "n1" / "key.pem").write_text("no key")
         assert tools.main(["config", *admin[1:], "reload"]) == 2
         assert "the previous certificates remain in use: tls_key_file: is not a PEM key" in capsys.readouterr().err
-        assert "artemis_weaknesses 0.0" in httpx.get(f"http://{probes}/metrics").text
-        assert httpx.get(f"http://{probes}/api/discovery/services").status_code == 404
+        assert "artemis_weaknesses 0.0" in httpx.get(f"http://{probes}/metrics", timeout=READY_S).text
+        assert httpx.get(f"http://{probes}/api/discovery/services", timeout=READY_S).status_code == 404
         assert '"operation":"create-token"' in audit.read_text()
         with ArtemisClient(urls[1:2], token=token, verify=ca) as client:  # n2 has the settings as they were generated
             client.register(ORDERS)

@@ -17,7 +17,7 @@ import grpc
 import httpx
 
 from artemis.api.cli import tools
-from jepsen_lite.cluster import HOST, Cluster, free_ports
+from jepsen_lite.cluster import HOST, READY_S, Cluster, free_ports
 from jepsen_lite.process import NodeProcess
 from jepsen_lite.proxy import ProxiedCluster
 from jepsen_lite.reaper import Reaper
@@ -198,7 +198,7 @@ class Scenario:
         return bootstrap
 
     def envoy_admin(self, path):
-        response = httpx.get(f"http://{HOST}:{self._admin_port}/{path}", trust_env=False)
+        response = httpx.get(f"http://{HOST}:{self._admin_port}/{path}", trust_env=False, timeout=READY_S)
         assert response.status_code == 200
         return response.text
 
