@@ -144,6 +144,12 @@ def run_child(feature):
 
 def lost_member(feature, stage):
     """The clients were given only the member that is killed."""
+
+    def knows_the_members():
+        feature.assert_works()
+        return len(feature.client._parts.factory.nodes.nodes) >= len(stage.urls)
+
+    until(knows_the_members)  # on a busy machine, the first request for them can time out
     yield stage.kill_first
     feature.assert_works()
     feature.assert_works()
