@@ -16,7 +16,7 @@ from typing import Any, Literal, get_type_hints
 from msgspec import Raw, Struct, msgpack
 
 from artemis.api.config.table import ConfigError
-from artemis.api.jobs.frames import frame, read_frame
+from artemis.api.jobs.frames import read_frame, write_frame
 from artemis.errors import InvalidInput, ReasonCode, Unavailable
 
 logger = logging.getLogger(__name__)
@@ -167,8 +167,7 @@ class Channel:
         return self._outbox_bytes + self._writer.transport.get_write_buffer_size()
 
     def _write(self, messages: list[_Call | _Reply]) -> None:
-        if not self._writer.is_closing():
-            self._writer.write(frame(messages))
+        write_frame(self._writer, messages)
 
     def _queue(self, message: _Call | _Reply, size: int) -> None:
         if self._unsent_bytes > UNSENT_BYTES_MAX:

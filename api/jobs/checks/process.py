@@ -12,7 +12,7 @@ from typing import NoReturn
 import msgspec
 
 from artemis.api.jobs.checks.messages import Configure, Instruction, Observation, ProbeOnce, ResultBatch
-from artemis.api.jobs.frames import frame, read_frame
+from artemis.api.jobs.frames import read_frame, write_frame
 from artemis.api.jobs.supervisor import ChildProcess
 from artemis.api.service.checks.results import ProbeResult
 from artemis.api.service.checks.targets import CheckTarget
@@ -98,8 +98,8 @@ class ProbingProcess:
 
         Callers detect a restart by ``generation``, and then assign their checks again.
         """
-        if instructions and self._writer is not None and not self._writer.is_closing():
-            self._writer.write(frame(instructions))
+        if instructions and self._writer is not None:
+            write_frame(self._writer, instructions)
 
     async def probe(self, target: CheckTarget) -> ProbeResult:
         """Probe ``target`` once from this node, without any effect on its check. Raises ``Unavailable``."""

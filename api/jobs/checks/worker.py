@@ -32,7 +32,7 @@ from artemis.api.jobs.checks.prober import Prober
 from artemis.api.jobs.checks.resolver import Resolver
 from artemis.api.jobs.checks.resumption import FULL_HANDSHAKE_SECONDS
 from artemis.api.jobs.checks.schedule import OPEN_PROBES_MAX, ProbeSchedule
-from artemis.api.jobs.frames import frame, read_frame
+from artemis.api.jobs.frames import read_frame, write_frame
 from artemis.api.server import stderr
 from artemis.api.server.interpreter import GrowthCollector
 from artemis.api.service.checks.networks import CheckNetworks
@@ -88,7 +88,7 @@ class Worker:
                 batch.skipped, self._schedule.skipped = self._schedule.skipped, 0
                 batch.dropped_log_lines = stderr.dropped_lines()
                 heartbeat_due_ms = now_ms + HEARTBEAT_MS
-                writer.write(frame(batch))
+                write_frame(writer, batch)
                 await writer.drain()  # backpressure: no probe starts while the node does not read
             await asyncio.sleep(max(0.0, tick_end - self._loop.time()))
 

@@ -10,7 +10,7 @@ from time import monotonic
 
 import msgspec
 
-from artemis.api.jobs.frames import frame, read_frame
+from artemis.api.jobs.frames import read_frame, write_frame
 from artemis.api.protocols.dns.messages import NameQuery, NameResult, QueryBatch
 from artemis.api.service.bounded_cache import BoundedCache
 
@@ -92,7 +92,7 @@ class NodeClient:
     async def run(self) -> None:
         """Exchange batches with the node until it closes the connection."""
         try:
-            self._writer.write(frame(self._report([])))  # the node is not ready until it hears from this process
+            write_frame(self._writer, self._report([]))  # the node is not ready until it hears from this process
             while True:
                 await self._wait()
                 # Hold on to the entries: the cache may evict one before the node confirms that it is current.
@@ -101,7 +101,7 @@ class NodeClient:
                 lookups = [
                     NameQuery(*key, 0 if cached is None else cached.found.version) for key, cached in batch.items()
                 ]
-                self._writer.write(frame(self._report(lookups)))
+                write_frame(self._writer, self._report(lookups))
                 for key, cached in batch.items():
                     self._store(key, cached, await read_frame(self._reader, _result_decoder), now)
         except (asyncio.IncompleteReadError, ConnectionError):

@@ -11,7 +11,7 @@ import msgspec
 
 from artemis.api.config.rate_limits import DEFAULT_LIMITS
 from artemis.api.config.settings import DnsSettings, HttpSettings
-from artemis.api.jobs.frames import frame, read_frame
+from artemis.api.jobs.frames import read_frame, write_frame
 from artemis.api.jobs.supervisor import ChildProcess
 from artemis.api.protocols.common.targets import REGION, SkippedInstances
 from artemis.api.protocols.dns.consul_names import ConsulNames
@@ -92,7 +92,7 @@ class DnsProcess:
             for warning in self.report.warnings:
                 logger.warning("%s", warning)
             for lookup in self.report.lookups:
-                writer.write(frame(await self._directory.find(lookup)))
+                write_frame(writer, await self._directory.find(lookup))
                 await writer.drain()
                 self.child.note_alive()
             await asyncio.sleep(SECONDS_PER_LOOKUP * len(self.report.lookups))

@@ -81,4 +81,5 @@ class TcpServer:
 
 
 def _write(writer: asyncio.StreamWriter, response: bytes) -> None:
-    writer.write(len(response).to_bytes(2, "big") + response)
+    if not writer.is_closing():  # uvloop would raise RuntimeError
+        writer.write(len(response).to_bytes(2, "big") + response)

@@ -12,7 +12,7 @@ from typing import NoReturn
 import msgspec
 
 from artemis.api.http.dependencies import Dependencies
-from artemis.api.jobs.frames import frame, read_frame
+from artemis.api.jobs.frames import read_frame, write_frame
 from artemis.api.jobs.supervisor import ChildProcess
 from artemis.api.protocols.common.views import Views
 from artemis.api.protocols.common.watchers import Listener
@@ -131,8 +131,7 @@ class XdsProcess:
         layer = self._deps.layer
 
         def send(message: FromNode) -> None:
-            if not writer.is_closing():
-                writer.write(frame(message))
+            write_frame(writer, message)
 
         async def send_update(update: Update) -> None:
             await layer.guard.wait_for_sweep()  # so that a stream whose token is gone gets its ``Deny`` first

@@ -3,14 +3,19 @@
 import asyncio
 import os
 import signal
+import socket
 from contextlib import asynccontextmanager
 
 import pytest
+import uvloop
 
 from artemis.api.jobs import supervisor
 from artemis.api.jobs.checks import process as process_module
+from artemis.api.jobs.checks.closer import Closer
 from artemis.api.jobs.checks.messages import Assign, Release
 from artemis.api.jobs.checks.process import ProbingProcess
+from artemis.api.jobs.checks.schedule import ProbeSchedule
+from artemis.api.jobs.checks.worker import Worker
 from artemis.api.service.checks.results import PASS, ProbeResult
 from artemis.api.service.checks.targets import CheckTarget
 from artemis.errors import Unavailable
@@ -94,3 +99,21 @@ async def test_a_process_that_hangs_is_unresponsive_and_then_replaced(monkeypatc
         assert process.generation == 1
         monkeypatch.setattr(supervisor, "TICK_SECONDS", 0.01)
         await until_async(lambda: process.child.problem == "it does not respond")
+
+
+def test_the_process_ends_quietly_if_its_node_goes_while_probes_start():
+    async def run():
+        ours, theirs = socket.socketpair()
+        with theirs:
+            _, writer = await asyncio.open_unix_connection(sock=ours)
+            worker = Worker(ProbeSchedule(), Closer())
+
+            async def lose_the_node(_tick_end):
+                writer.transport.abort()
+                await writer.wait_closed()
+
+            worker._start_due = lose_the_node
+            with pytest.raises(ConnectionError):  # which ``serve`` takes for the end of the node
+                await worker.run(writer)
+
+    uvloop.run(run())
