@@ -152,3 +152,8 @@ INTERRUPTIONS: Final = 12
 
 KEY_GRANTS: Final = 13
 """The state records the revision at which each token last gained key prefixes (``Auth.key_grants``)."""
+MINIMUM_OF_ADDRESSES: Final = 13
+"""The minimum of a pull-out counts distinct addresses with a weight and a share, not instances
+(``management.minimum``)."""
+PULL_OUTS_BY_AUTHOR: Final = 13
+"""A target has one pull-out for each author, and a bring-back ends that of its author first (``management.part``)."""

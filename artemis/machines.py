@@ -1,6 +1,7 @@
 """The machine on which an instance runs.
 
-These rules decide which instances a drain hides, so all members must agree on them. They are part of log format 6.
+These rules decide which instances a drain hides, so all members must agree on them. They are part of log format 6, and
+``counted_address`` of format 13.
 """
 
 from __future__ import annotations
@@ -8,20 +9,41 @@ from __future__ import annotations
 from functools import lru_cache
 from ipaddress import IPv6Address, ip_address
 
-from artemis.model import Instance, canonical
+from artemis.model import Instance, InstanceKey, canonical
 
 _URL_CHARACTERS_MAX = 1_024
 """How much of a URL is searched for its host."""
+_DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
 def machine_of(instance: Instance) -> str:
     """An instance's ``ip``, or else the host in its ``url``, as a canonical address. Empty without either."""
     if instance.ip and not instance.ip.isspace():
         return canonical_address(instance.ip)
-    before, slashes, after = (instance.url or "")[:_URL_CHARACTERS_MAX].partition("://")
+    _, host, _ = _split_url(instance.url)
+    return canonical_address(host)
+
+
+def counted_address(instance: Instance) -> tuple[str, int] | InstanceKey:
+    """What makes an instance count once: its host and port, or its key if it lacks one of them.
+
+    Instances that share both, such as the workers of one server, stop together.
+    """
+    host, port = machine_of(instance).removesuffix("."), instance.port
+    if port <= 0:
+        scheme, _, digits = _split_url(instance.url)
+        port = int(digits) if digits.isascii() and digits.isdecimal() and len(digits) <= 5 else 0
+        port = port or _DEFAULT_PORTS.get(canonical(scheme), 0)
+    return (host, port) if host and port else instance.key
+
+
+def _split_url(url: str | None) -> tuple[str, str, str]:
+    """The scheme, host and port of a URL as they are written. ``urlsplit`` differs between versions of Python."""
+    before, slashes, after = (url or "")[:_URL_CHARACTERS_MAX].partition("://")
     authority = (after if slashes else before).partition("/")[0].partition("?")[0].partition("#")[0]
-    host = authority.rpartition("@")[2]
-    return canonical_address(host[1:].partition("]")[0] if host.startswith("[") else host.partition(":")[0])
+    address = authority.rpartition("@")[2]
+    host, _, port = address[1:].partition("]") if address.startswith("[") else address.partition(":")
+    return before if slashes else "", host, port.removeprefix(":")
 
 
 def canonical_address(address: str) -> str:

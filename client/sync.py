@@ -324,8 +324,9 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
         )
 
     def bring_back(self, target: Target, *, by: str, reason: str, dry_run: bool = False) -> Effect:
-        """Undo all pull-outs of ``target``. Instances that another pull-out also covers stay out.
+        """End the pull-out of ``target`` that has the same ``by``, or all its pull-outs if there is no such one.
 
+        Instances that another pull-out also covers stay out, with a warning.
         Options and errors are as in ``pull_out``.
         """
         return run_sync(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import getpass
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -17,17 +17,28 @@ from artemis.api.cli.output import CommandError, printable, show, warn
 if TYPE_CHECKING:
     from artemis.client import Reply
 
-change_options = combine(
-    click.option("--reason", metavar="TEXT", type=not_blank, required=True, help="The reason, for the history."),
-    click.option("--by", metavar="NAME", help="Your name, for the history. [default: your user name]"),
-    click.option("--dry-run", is_flag=True, help="Report the effect without changing anything."),
-    click.option("--strict", is_flag=True, help="Fail instead of warning if a name matches nothing."),
-    click.option(
-        "--yes", "-y", is_flag=True, help="Do not ask before leaving a service without an available instance."
-    ),
-    REQUEST_ID,
-)
-"""The options that ``change_traffic`` reads."""
+
+def traffic_options(*, strict: bool) -> Callable[[Any], Any]:
+    """The options that ``change_traffic`` reads. ``strict`` is the default of ``--strict``."""
+    return combine(
+        click.option("--reason", metavar="TEXT", type=not_blank, required=True, help="The reason, for the history."),
+        click.option("--by", metavar="NAME", help="Your name, for the history. [default: your user name]"),
+        click.option("--dry-run", is_flag=True, help="Report the effect without changing anything."),
+        click.option(
+            "--strict/--no-strict",
+            default=strict,
+            show_default=True,
+            help="Whether a name that matches nothing is an error, or only a warning.",
+        ),
+        click.option(
+            "--yes", "-y", is_flag=True, help="Do not ask before leaving a service without an available instance."
+        ),
+        REQUEST_ID,
+    )
+
+
+change_options = traffic_options(strict=False)
+"""For route rules, which are usually set before their groups have instances."""
 
 
 def change_traffic(

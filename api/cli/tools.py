@@ -25,7 +25,7 @@ from artemis.api.cli.commands.member import leader, member
 from artemis.api.cli.commands.outages import outages
 from artemis.api.cli.commands.recover import recover
 from artemis.api.cli.commands.region import region
-from artemis.api.cli.commands.register import register, unregister, wait
+from artemis.api.cli.commands.register import register, unregister
 from artemis.api.cli.commands.rules import canary, release, rule
 from artemis.api.cli.commands.run import run
 from artemis.api.cli.commands.services import describe, find, instances, machines, services
@@ -35,6 +35,7 @@ from artemis.api.cli.commands.team import team
 from artemis.api.cli.commands.tls import tls
 from artemis.api.cli.commands.token import token, whoami
 from artemis.api.cli.commands.traffic import bring_back, pull_out, traffic
+from artemis.api.cli.commands.wait import wait
 from artemis.api.cli.commands.watch import watch
 from artemis.api.cli.convert.command import convert_config
 from artemis.api.cli.extras import CannotRun

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 
-from artemis.api.console.api_client import ApiClient, ConsoleError, Row
+from artemis.api.console.api_client import ROWS_MAX, ApiClient, ConsoleError, Row
 from artemis.api.console.content import TARGETS, PageContent, build_url, command_line, target_of
 from artemis.api.console.formatting import pull_out_id
 from artemis.api.console.forms import (
@@ -22,6 +22,7 @@ from artemis.api.console.forms import (
     require_typed_name,
 )
 from artemis.api.console.instance import find_instance, region_names
+from artemis.machines import canonical_address
 from artemis.management.model import DEFAULT_GROUP
 from artemis.model import canonical
 from artemis.worker_ids import WORKER_OF
@@ -86,7 +87,15 @@ async def preview_action(api: ApiClient, action: str, query: Form) -> PageConten
         return PageContent({**fields, "effect": effect, "previewed": fingerprint(effect["summary"])}, command)
     if action == "lead":
         return PageContent(fields, command_line("leader move", query.get("member", "")))
-    effect = await api.dry_run(action, _target(query))
+    options = [f"--{name}={query[name]}" for name in ("ip", "zone", "group", "region") if query.get(name)]
+    command = command_line(action, query.get("service", ""), query.get("instance", ""), options=[*options, REASON])
+    try:
+        effect = await api.dry_run(action, _target(query))
+    except ConsoleError as error:
+        regions = await _regions_to_choose(api, query) if error.status == HTTPStatus.BAD_REQUEST else []
+        if len(regions) < 2:
+            raise
+        return PageContent({**fields, "refusal": error.message, "regions": regions, "previewed": "refused"}, command)
     fields |= {"effect": effect, "type_to_confirm": name if effect["needs_confirmation"] else None}
     # Leave the counts out of a whole zone's fingerprint: they change constantly, so the preview would always be
     # outdated when the operator confirms.
@@ -94,9 +103,16 @@ async def preview_action(api: ApiClient, action: str, query: Form) -> PageConten
     fields["previewed"] = fingerprint(counts, effect["needs_confirmation"])
     if action == "bring-back" and query.get("instance"):
         fields["others"] = await _other_pull_outs(api, query)
-    options = [f"--{name}={query[name]}" for name in ("ip", "zone", "group", "region") if query.get(name)]
-    arguments = query.get("service", ""), query.get("instance", "")
-    return PageContent(fields, command_line(action, *arguments, options=[*options, REASON]))
+    return PageContent(fields, command)
+
+
+async def _regions_to_choose(api: ApiClient, query: Form) -> list[str]:
+    """The regions of the machine in ``query``, unless it names one."""
+    if not query.get("ip") or "region" in query:
+        return []
+    address = canonical_address(query["ip"])
+    found = await api.read("machines", text=address, limit=ROWS_MAX)
+    return [row["region_id"] for row in found["machines"] if row["ip"] == address]
 
 
 async def perform_action(api: ApiClient, action: str, form: Form) -> str | FormResponse:

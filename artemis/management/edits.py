@@ -21,7 +21,8 @@ from artemis.part import Command, Precondition
 class Begin(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=1):
     """Pull out ``target`` under the name ``operation``, until ``End`` or for ``for_ms`` on the lease clock.
 
-    If the target already has an operation with this name, its author and time are replaced.
+    If the target already has an operation with this name, its author and time are replaced. Since format 13, a
+    ``PULL_OUT`` replaces only one by the same operator, unless it comes through Java's API.
     """
 
     target: Target
@@ -30,7 +31,11 @@ class Begin(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
 
 
 class End(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=2):
-    """End an operation on ``target``, or all of them."""
+    """End the operations with a name on ``target``, or all of them.
+
+    Since format 13, if that includes a ``PULL_OUT`` by the command's operator, only this one ends, unless the command
+    comes through Java's API.
+    """
 
     target: Target
     operation: str | None = None

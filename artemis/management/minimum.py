@@ -6,6 +6,10 @@ because clients still call it, but does not count as kept, because it may be dea
 election has no primary, any covered instance that is not yet pulled out counts as lost: it may be the next primary,
 still starting.
 
+Since format 13, the kept instances count once per address, and only with a weight above 0. An instance whose share of
+the requests is 0 is neither kept nor lost. The shares are those of ``artemis.weights`` before the pull-out, because
+afterwards a canary with the weight 0 would get the requests of the instances that have left.
+
 The check reads the stored pull-outs and Consul node verdicts, not just the records' hidden flags. After a large change
 those flags lag by several log entries (``sweep``), so a second pull-out could rely on instances that are about to be
 hidden.
@@ -19,12 +23,14 @@ from typing import Protocol
 from artemis.catalog.copies import is_held_copy
 from artemis.catalog.part import Catalog, machine_bucket
 from artemis.catalog.services import ServiceView
+from artemis.machines import counted_address
 from artemis.management.model import Target
 from artemis.management.routing import Routing
 from artemis.management.sweep import Sweep, weight
 from artemis.model import Instance, InstanceKey, Record, canonical, is_available
 from artemis.outcomes import Refused, Shortfall
 from artemis.part import State
+from artemis.weights import Pools, Rule, TrafficSplit, own_weight
 
 WORK_MAX = 100_000
 """Limit on the total decoding cost (``weight``) of the instances that one check examines."""
@@ -41,10 +47,62 @@ class PullOuts(Protocol):
     def hides(self, instance: Instance, key: InstanceKey) -> bool: ...
 
 
+class _InstanceCount:
+    """The serving instances that one service keeps and loses, before format 13."""
+
+    def __init__(self) -> None:
+        self.assured = 0
+        """A lower bound of what the service keeps, whatever its further instances are."""
+        self._loses_one = False
+
+    def keep(self, instance: Instance) -> None:
+        self.assured += 1
+
+    def lose(self, instance: Instance) -> None:
+        self._loses_one = True
+
+    def result(self) -> tuple[int, bool]:
+        """How many the service keeps, and whether it loses one."""
+        return self.assured, self._loses_one
+
+
+class _AddressCount(_InstanceCount):
+    """The addresses that one service keeps. All its serving instances must be added, because shares depend on them."""
+
+    def __init__(self, rule: Rule | None) -> None:
+        super().__init__()
+        self.split = TrafficSplit(rule)
+        self._has_rule = rule is not None
+        self._weighted = set[object]()
+        self._fallback: dict[Pools, set[object]] = {}
+        """The addresses in groups without a weight. They have a share only if no group with a weight serves."""
+        self._lost = set[tuple[Pools, int]]()
+
+    def keep(self, instance: Instance) -> None:
+        weight = own_weight(instance)
+        pools = self.split.add(instance, weight)
+        if not weight:
+            return
+        if not self._has_rule or any(self.split.weights[pool] for pool in pools):
+            self._weighted.add(counted_address(instance))
+            self.assured = len(self._weighted)
+        else:
+            self._fallback.setdefault(pools, set()).add(counted_address(instance))
+
+    def lose(self, instance: Instance) -> None:
+        weight = own_weight(instance)
+        self._lost.add((self.split.add(instance, weight), weight))
+
+    def result(self) -> tuple[int, bool]:
+        in_use = [addresses for pools, addresses in self._fallback.items() if self.split.share(pools, 1)]
+        return len(self._weighted.union(*in_use)), any(self.split.share(*each) for each in self._lost)
+
+
 class MinimumCheck:
     """Finds the services that the pull-out of a target would take below ``minimum``. Changes no state."""
 
-    def __init__(self, pull_outs: PullOuts, state: State, target: Target, minimum: int) -> None:
+    def __init__(self, pull_outs: PullOuts, state: State, target: Target, minimum: int, *, by_address: bool) -> None:
+        self._by_address = by_address
         self._pull_outs = pull_outs
         self._catalog = state.part(Catalog)
         self._sweep = state.part(Sweep)
@@ -90,8 +148,13 @@ class MinimumCheck:
             return
         election = self._catalog.roles.elections.get(service_id)
         is_between_primaries = election is not None and election.kind == "lock" and election.primary is None
-        loses_one = False
-        kept = 0
+        count = _InstanceCount()
+        if self._by_address:
+            rule = None if view.routes is None else view.routes.canary
+            count = _AddressCount(rule)
+            yield 0 if rule is None else len(rule.groups)
+        loses_candidate = False
+        held: list[Record] = []
         for member in self._counted_members(service_id, view):
             if isinstance(member, Record):
                 record, instance = member, member.instance
@@ -99,17 +162,26 @@ class MinimumCheck:
                 record, instance = None, member
             yield weight(record)
             if self._covers(member, instance):
-                if is_between_primaries:
-                    loses_one = loses_one or not self._pull_outs.hides(instance, member.key)
-                else:
-                    loses_one = loses_one or self._gets_traffic(view, record, instance)
-            elif record is not None and (record.lease_id in view.hidden or self._is_held(record)):
+                if is_between_primaries and not self._pull_outs.hides(instance, member.key):
+                    loses_candidate = True
+                if self._gets_traffic(view, record, instance):
+                    count.lose(instance)
+            elif record is not None and record.lease_id in view.hidden:
                 continue  # after a large undrain, a record stays hidden until the sweep reaches it
+            elif record is not None and self._is_held(record):
+                held.append(record)
             elif self._gets_traffic(view, record, instance):
-                kept += 1
-                if kept >= self._minimum:
+                count.keep(instance)
+                if count.assured >= self._minimum:
                     return  # so the cost does not grow with the size of a healthy service
-        if loses_one:
+        if isinstance(count, _AddressCount):
+            # Held instances and the copies of a failover are not kept, but they take their part of the requests.
+            for record in [*held, *(each for each in view if each.source == "failover")]:
+                yield weight(record)
+                if self._gets_traffic(view, record, instance := record.instance):
+                    count.split.add(instance, own_weight(instance), is_failover=record.source == "failover")
+        kept, loses_one = count.result()
+        if kept < self._minimum and (loses_candidate if is_between_primaries else loses_one):
             self._short_services += 1
             if len(self._remaining) < SERVICES_NAMED_MAX:
                 self._remaining[view.service_id] = kept

@@ -20,6 +20,8 @@ from artemis.model import Instance, InstanceKey, canonical
 from artemis.weights import DEFAULT_GROUP as DEFAULT_GROUP
 
 TargetKind = Literal["instance", "server", "zone", "group"]
+PULL_OUT = "pull-out"
+"""Name of an operator's operation, unless the protocol has its own."""
 
 
 class Target(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=1):
@@ -112,6 +114,9 @@ class TrafficOperation(msgspec.Struct, frozen=True, array_like=True, gc=False, f
     """Duration of the operation, if it expires."""
     until_ms: int | None = None
     """Expiry on the lease clock."""
+
+    def is_pull_out_by(self, operator_id: str) -> bool:
+        return self.name == PULL_OUT and canonical(self.by.operator_id) == canonical(operator_id)
 
 
 class Operations(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):

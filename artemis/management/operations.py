@@ -17,6 +17,11 @@ ENDS_MAX = 20
 """Maximum number of targets whose operations expire per log entry. Part of the log format since format 5."""
 
 
+def is_selected(operation: TrafficOperation, name: str | None, owner: str | None) -> bool:
+    """Whether ``operation`` is the pull-out by ``owner`` or, without one, has this name. No name matches all."""
+    return name in (None, operation.name) if owner is None else operation.is_pull_out_by(owner)
+
+
 class OperationTable(Table[Target, Operations]):
     """Operations by target in canonical form. A target without operations has no row."""
 
@@ -32,20 +37,22 @@ class OperationTable(Table[Target, Operations]):
         """The earliest time on the lease clock at which an operation expires."""
         return self._ends[0][0] if self._ends else None
 
-    def begin(self, target: Target, operation: TrafficOperation) -> None:
-        """Add an operation. One with the same name is replaced. ``target``: as the client spelled it."""
+    def begin(self, target: Target, operation: TrafficOperation, owner: str | None) -> None:
+        """Add an operation, in place of those that ``end`` would remove. ``target``: as the client spelled it."""
         key = target.canonical
         row = self.get(key) or Operations(target, ())
-        by_name = {each.name: each for each in (*row.operations, operation)}
-        self.put(key, Operations(row.target, tuple(by_name.values())))
+        replaced = [is_selected(each, operation.name, owner) for each in row.operations]
+        operations = [each for each, is_replaced in zip(row.operations, replaced, strict=True) if not is_replaced]
+        operations.insert(replaced.index(True) if any(replaced) else len(operations), operation)
+        self.put(key, Operations(row.target, tuple(operations)))
 
-    def end(self, target: Target, name: str | None) -> None:
-        """Remove an operation, if it exists. Without a name, remove all operations of the target."""
+    def end(self, target: Target, name: str | None, owner: str | None) -> None:
+        """Remove the operations of a target that ``is_selected`` accepts."""
         key = target.canonical
         row = self.get(key)
         if row is None:
             return
-        left = tuple(operation for operation in row.operations if name not in (None, operation.name))
+        left = tuple(operation for operation in row.operations if not is_selected(operation, name, owner))
         if left:
             self.put(key, Operations(row.target, left))
         else:

@@ -31,6 +31,7 @@ from artemis.management.edits import (
 )
 from artemis.management.minimum import MinimumCheck
 from artemis.management.model import (
+    PULL_OUT,
     Author,
     Group,
     GroupKey,
@@ -88,6 +89,12 @@ class Effects:
             self.rules[key] = None
         if isinstance(edit, DeleteLink):
             self.groups[edit.group.canonical] = None
+
+
+def owner_of(name: str | None, by: Author, state: State) -> str | None:
+    """The operator whose own pull-out an edit of the operation ``name`` means. None if it means that of anybody."""
+    is_by_author = state.log_format >= formats.PULL_OUTS_BY_AUTHOR and name in (None, PULL_OUT) and not by.is_java
+    return by.operator_id if is_by_author else None
 
 
 class _SectionHead(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -253,7 +260,8 @@ class Management(Part):
 
     def _check_minimum(self, command: ManageWithMinimum, state: State) -> Shortfall | Refused | None:
         self._follow_format(state)  # an earlier command of this entry may have changed what a target covers
-        check = MinimumCheck(self, state, command.target, command.min_available)
+        by_address = state.log_format >= formats.MINIMUM_OF_ADDRESSES
+        check = MinimumCheck(self, state, command.target, command.min_available, by_address=by_address)
         state.work += sum(check.steps())
         return check.refusal(state.revision)
 
@@ -276,9 +284,10 @@ class Management(Part):
             match edit:
                 case Begin():
                     until_ms = None if edit.for_ms is None else state.clock_ms + edit.for_ms
-                    self._begin(edit.target, TrafficOperation(edit.operation, by, edit.for_ms, until_ms), effects)
+                    operation = TrafficOperation(edit.operation, by, edit.for_ms, until_ms)
+                    self._begin(edit.target, operation, owner_of(edit.operation, by, state), effects)
                 case End():
-                    self._end_everywhere(edit, by, effects)
+                    self._end_everywhere(edit, by, owner_of(edit.operation, by, state), effects)
                 case _:
                     effects.services[self.routing.edit(edit, by)] = None
                     effects.note_row(edit)
@@ -328,7 +337,7 @@ class Management(Part):
         ends_max = ENDS_MAX if state.log_format >= formats.BATCHED_PULL_OUT_EXPIRY else None
         for target, operation in self.operations.due(state.clock_ms, ends_max):
             by = Author(operator_id=operation.by.operator_id, reason="its time was up", at_ms=state.at_ms)
-            self._end(target, operation.name, by, effects)
+            self._end(target, operation.name, by, owner_of(operation.name, by, state), effects)
         self._forget(effects)
         self._publish(effects, state)
 
@@ -374,34 +383,41 @@ class Management(Part):
                 index.drop_if_empty(service_id)
         state.part(Sweep).start(effects.targets, state)
 
-    def _begin(self, target: Target, operation: TrafficOperation, effects: Effects) -> None:
+    def _begin(self, target: Target, operation: TrafficOperation, owner: str | None, effects: Effects) -> None:
         subject = self._subject(target)
         if subject is not None:
             if len(aliases := self.aliases(target.canonical)) == 2 and len(self.home_regions) <= 1:
                 # The alias names the same target, so replace its operation.
-                self.operations.end(aliases[1], operation.name)
-            self.operations.begin(target, operation)
+                self.operations.end(aliases[1], operation.name, owner)
+            self.operations.begin(target, operation, owner)
             self.log.write(subject, operation.name, operation.by, complete=False)
             self._touch(target.canonical, effects)
 
-    def _end_everywhere(self, edit: End, by: Author, effects: Effects) -> None:
-        """End operations on a target and on its aliases."""
-        stored = [each for each in self.aliases(edit.target.canonical)[1:] if each in self.operations]
-        if not stored or edit.target.canonical in self.operations:
-            self._end(edit.target, edit.operation, by, effects)
+    def _end_everywhere(self, edit: End, by: Author, owner: str | None, effects: Effects) -> None:
+        """End operations on a target and on its aliases: the pull-out by ``owner`` if there is one."""
+        key, name = edit.target.canonical, edit.operation
+        rows = [self.operations[each] for each in self.aliases(key) if each in self.operations]
+        own = [row for row in rows if owner is not None and any(each.is_pull_out_by(owner) for each in row.operations)]
+        for row in own:
+            self._end(row.target, PULL_OUT, by, owner, effects)
+        if own:
+            return
+        stored = [row.target for row in rows if row.target.canonical != key]
+        if not stored or key in self.operations:
+            self._end(edit.target, name, by, None, effects)
         for alias in stored:
-            self._end(self.operations[alias].target, edit.operation, by, effects)
+            self._end(alias, name, by, None, effects)
 
-    def _end(self, target: Target, name: str | None, by: Author, effects: Effects) -> None:
+    def _end(self, target: Target, name: str | None, by: Author, owner: str | None, effects: Effects) -> None:
         subject = self._subject(target)
         if subject is not None:
             row = self.operations.get(target.canonical)
             if name is not None:
                 self.log.write(subject, name, by, complete=True)
             elif row is not None:
-                for operation in row.operations:
-                    self.log.write(subject, operation.name, by, complete=True)
-            self.operations.end(target, name)
+                for each in dict.fromkeys(operation.name for operation in row.operations):
+                    self.log.write(subject, each, by, complete=True)
+            self.operations.end(target, name, owner)
             self._touch(target.canonical, effects)
 
     def _touch(self, target: Target, effects: Effects) -> None:

@@ -77,10 +77,14 @@ class Balancer:
         self._rotations: dict[tuple[bool, str], WeightedRoundRobin[Instance]] = {}
         self._addresses: frozenset[Address] | None = None
 
+    def routed(self) -> Iterable[Instance]:
+        """Return the instances that get calls."""
+        return self._rotation(False, "").items
+
     def addresses(self) -> frozenset[Address]:
         """Return the addresses of the instances that get calls."""
         if self._addresses is None:
-            self._addresses = frozenset(map(address_of, self._rotation(False, "").items))
+            self._addresses = frozenset(map(address_of, self.routed()))
         return self._addresses
 
     def reset_rotations(self) -> None:
@@ -191,6 +195,10 @@ class RouteBalancer:
                 return found
             avoided.append(found)
         return _least_recently_failed(avoided, failures)
+
+    def routed(self) -> Iterable[Instance]:
+        """Return the instances that get calls, once for each of their groups."""
+        return [instance for group in self._rotation(False).items for instance in group.routed()]
 
     def peers_of(self, address: Address) -> frozenset[Address]:
         """Return the addresses in the group of ``address``, and in the groups whose share is at least as large.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import Any
 
 from artemis.client.connection.follower import Follower
@@ -144,6 +144,11 @@ class ServiceView:
         release, self._release = self._release, None
         if release is not None:
             release()
+
+    def routed(self) -> Iterable[Instance]:
+        """For ``artemis wait``: return the serving instances whose share of the calls is above 0."""
+        self._follower.before_read()
+        return (self._service.rules.get(CANARY) or self._service.balancer).routed()
 
     def peers_of(self, address: Address, rule: str | None) -> Collection[Address]:
         """For the adapters: return the addresses among which ``address`` may be an outlier."""

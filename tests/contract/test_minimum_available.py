@@ -1,4 +1,4 @@
-"""``min_available`` through the HTTP API, the command and the Python client."""
+"""``min_available`` through the HTTP API, the command and the Python client, and what it and ``wait`` count."""
 
 import json
 
@@ -6,6 +6,8 @@ import httpx
 import pytest
 
 from artemis.client import BelowMinimum, InvalidInput, Machine, Unavailable, traffic
+from artemis.upgrade_hold import PREVIOUS_FORMAT
+from tests.support import linked_node
 from tests.support.applying import Site
 from tests.support.http import ADMIN
 from tests.support.operating import ANN, member
@@ -136,36 +138,105 @@ def at(name, port=80, weight="1", ip="10.0.1.2", **fields):
     return member(name, "web", ip=ip, port=port, metadata={"weight": weight}, **fields)
 
 
+def assert_counts(site, count, drained="first"):
+    """``wait`` counts ``drained`` and ``count`` others, which are what a pull-out of ``drained`` keeps."""
+    assert f"{count + 1} instance" in site.run(f"wait web --count {count + 1}")
+    assert f"up, not {count + 2}" in site.run(f"wait web --count {count + 2} --timeout 200ms", code=1)
+    command = f"pull-out web {drained} --reason patch --min-available"
+    assert f"'web' would keep {count}" in site.refused(f"{command} {count + 1}", code=1)
+    if count:
+        assert "warning" not in site.run(f"{command} {count}")
+        assert drained not in site.lookup("web")
+
+
 @pytest.mark.parametrize(
-    ("others", "kept"),
+    ("others", "count"),
     [
         ([at(f"worker-{number}") for number in range(5)], 1),
         ([at("a"), at("b", 81, weight="0")], 1),
         ([at("a", weight="0"), at("b", 81, weight="0")], 0),
         ([at("a"), at("b"), at("c", 81, status="down")], 1),
-        ([at("a", ip="fd00::1"), at("b", ip="FD00:0::1")], 1),
-        ([at(f"worker-{number}") for number in range(600)], 1),
-        ([at("a"), at("b", 81)], None),
-        ([at("a"), at("b", ip="10.0.1.3")], None),
-        ([at("a", weight="0"), at("b"), at("c"), at("d", 81, weight="9")], None),
-        ([*(at(f"worker-{number}") for number in range(600)), at("z", 81)], None),
+        ([at("a", ip="fd00::1"), at("b", 0, ip=None, url="http://[FD00:0::1]/")], 1),
+        ([at("a", 0, ip=None, url="https://u:p@Web.test./a"), at("b", 443, ip="web.test")], 1),
+        ([at("a"), at("b", 81)], 2),
+        ([at("a"), at("b", ip="10.0.1.3")], 2),
+        ([at("a", 0, url="tcp://10.0.1.2:1"), at("b", 0, url="tcp://10.0.1.2:2")], 2),
+        ([at("a", 0, url="job://10.0.1.2"), at("b", 0, url="job://10.0.1.2")], 2),
+        ([at("a", weight="0"), at("b"), at("c"), at("d", 81, weight="9")], 2),
+        ([*(at(f"worker-{number}") for number in range(600)), at("z", 81)], 2),
     ],
 )
-def test_a_minimum_that_only_shared_addresses_or_the_weight_0_meet_is_reported(site, others, kept):
+@pytest.mark.sample(4)
+def test_instances_count_once_per_address_and_only_with_a_weight(site, others, count):
     site.post("registry/register", instances=[at("first", ip="10.0.1.1"), *others])
-    command = "pull-out web first --reason patch"
-    assert "minimum" not in site.run(f"{command} --dry-run")
-    for flag in ("--dry-run", ""):
-        printed = site.run(f"{command} --min-available 2 {flag}")
-        if kept is None:
-            assert "warning" not in printed
-        else:
-            assert "warning: 'web' meets the minimum of 2 only by" in printed
-            assert f"it keeps {kept}." in printed
-    assert "first" not in site.lookup("web")
-    assert "minimum" not in site.run(f"{command} --min-available 2")
+    assert_counts(site, count)
 
 
-def test_a_service_that_loses_no_traffic_has_no_weak_minimum(site):
-    site.post("registry/register", instances=[at("first", ip="10.0.1.1", status="down"), at("a"), at("b")])
-    assert "minimum" not in site.run("pull-out web first --reason patch --min-available 2")
+@pytest.fixture
+def canary(site):
+    """``first`` and ``second`` are stable. The group ``next`` has two instances, in another zone."""
+    stable = [at("first", 1, group_id="stable"), at("second", 2, group_id="stable")]
+    site.post("registry/register", instances=[*stable, *(at(f"n{n}", n, group_id="next", zone_id="b") for n in (3, 4))])
+    return site
+
+
+@pytest.mark.parametrize(("percent", "count"), [(0, 1), (1, 3)])
+def test_a_canary_counts_only_with_a_share(canary, percent, count):
+    canary.run(f"canary set web next {percent} --reason r")
+    canary.post("registry/register", instances=[at("outside-the-rule", 5, group_id="other")])
+    assert_counts(canary, count)
+
+
+def test_a_canary_without_a_share_neither_stands_in_for_its_service_nor_blocks_its_own_drain(canary):
+    canary.run("canary set web next 0 --reason r")
+    canary.refused("pull-out web --group stable --reason r --min-available 1", code=1)
+    canary.run("pull-out web n3 --reason r --min-available 3")
+
+
+def test_a_group_without_a_weight_counts_while_it_gets_the_requests(canary):
+    canary.run("canary set web next 0 --reason r")
+    canary.run("pull-out web --group stable --reason r")
+    assert_counts(canary, 1, drained="n3")
+
+
+def test_wait_counts_a_named_group_at_any_share(canary):
+    canary.run("canary set web next 0 --reason r")
+    assert canary.run("wait web --group NEXT --count 2") == "2 instances of web in group NEXT up\n"
+    assert "lookups list" not in canary.run("wait web --group next --count 3 --timeout 200ms", code=1)
+    assert "lookups list 4" in canary.run("wait web --count 3 --timeout 200ms", code=1)
+    canary.run("canary rollback web next --reason r")
+    assert "0 instances" in canary.run("wait web --group next --timeout 200ms", code=1)
+
+
+@pytest.mark.parametrize("silent", [60, pytest.param(1_500, marks=pytest.mark.slow)])
+def test_wait_does_not_count_held_instances(site, silent):
+    instances = [at(f"silent-{number}", number + 1, lease_ttl_ms=20_000) for number in range(silent)]
+    for start in range(0, silent, 500):
+        site.post("registry/register", instances=instances[start : start + 500])
+    site.wait(10_000)
+    for start in range(0, silent, 500):
+        site.post("registry/heartbeat", instance_keys=[key_fields(each) for each in instances[start : start + 500]])
+    site.run(f"wait web --count {silent}")
+    site.wait(21_000)
+    site.post("registry/register", instances=[at("alive", ip="10.0.1.1")])
+    assert len(site.lookup("web")) > 0.8 * silent
+    assert "1 instance of web up, not 2" in site.run("wait web --count 2 --timeout 2s", code=1)
+    site.run("wait web")
+
+
+def key_fields(instance):
+    return {name: instance[name] for name in ("region_id", "service_id", "instance_id")}
+
+
+def test_wait_counts_the_copies_of_a_failover_but_the_minimum_does_not(monkeypatch, capsys):
+    site = Site(monkeypatch, capsys, "eu")
+    site.add(linked_node.at("lab", "web", 1), linked_node.at("eu", "web", 2))
+    site.policy("web", "eu", min_up=2)
+    site.run("wait web --count 2")
+    site.refused("pull-out web db-1 --reason r --min-available 1", code=1)
+
+
+def test_the_minimum_counts_addresses_before_the_upgrade_is_finalized(site):
+    site.use_log_format(PREVIOUS_FORMAT)
+    site.post("registry/register", instances=[at("first", ip="10.0.1.1"), at("a"), at("b")])
+    assert_counts(site, 1)

@@ -86,7 +86,7 @@ def test_concurrent_pull_outs_keep_the_minimum(placed, minimum, rounds):
     cluster = LoopbackCluster(*MEMBERS)
     cluster.sweeps = False
     apis = {each: Api(cluster[each], HttpSettings(region_id="lab", console=False)) for each in MEMBERS}
-    instances = [member(f"i{number}", **fields) for number, fields in enumerate(placed)]
+    instances = [member(f"i{number}", port=number + 1, **fields) for number, fields in enumerate(placed)]
     succeeded(apis["n1"].post("/api/registry/register", {"instances": instances}))
 
     for round_ in rounds:

@@ -27,7 +27,7 @@ INTERNAL = {
     "Campaign": {"give_up", "instance_key", "shut_down", "wait_released"},
     "MemoryRegistry": {"after_operation", "answer", "in_this_process", "new_client"},
     "ServiceAdapter": {"config", "max_retries", "poolmanager", "proxy_manager"},
-    "ServiceView": {"clock", "peers_of", "pick_untried", "release", "usage"},
+    "ServiceView": {"clock", "peers_of", "pick_untried", "release", "routed", "usage"},
 }
 """Members that lack an underscore only because other modules, of the client or of a library, use them."""
 

@@ -1,9 +1,8 @@
-"""``artemis register``, ``unregister`` and ``wait``."""
+"""``artemis register`` and ``unregister``."""
 
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
@@ -13,23 +12,18 @@ from click.core import ParameterSource
 
 from artemis.api.cli.api_client import (
     REQUEST_ID,
-    TIMEOUT_S,
-    connect,
     need_leader,
     read,
     servers,
-    timeout_s,
-    warn_of_expiry,
     write,
 )
 from artemis.api.cli.commands.checks import check_fields, check_options
 from artemis.api.cli.commands.completion import instance_names, service_names
 from artemis.api.cli.commands.services import fail_not_found
-from artemis.api.cli.options import CliCommand, combine, options, seconds, single_option
+from artemis.api.cli.options import CliCommand, combine, seconds, single_option
 from artemis.api.cli.output import (
     EXIT_FORBIDDEN,
     EXIT_NO,
-    EXIT_UNAVAILABLE,
     CommandError,
     printable,
     show,
@@ -41,13 +35,9 @@ from artemis.api.cli.removals.instances import permanent_instance
 from artemis.api.cli.removals.notice import report_removals
 from artemis.api.cli.removals.quoting import masked_url
 from artemis.api.repeatable_options import repeatable_option
-from artemis.api.service.text import counted
 from artemis.api.service.times import exact_duration
-from artemis.errors import ArtemisError, InvalidInput, Unavailable
+from artemis.errors import ArtemisError, InvalidInput
 from artemis.model import canonical
-
-WAIT_S = 60.0
-POLL_S = 0.05
 
 _KEY = ("region_id", "service_id", "instance_id")
 _PARAMETER_OF = {"service_id": "SERVICE", "instance_id": "INSTANCE", "url": "--url", "ip": "--ip"}
@@ -232,39 +222,3 @@ def _raise_if_rejected(response: Mapping[str, Any]) -> None:
         code = failed.get("error_code", "refused")
         exit_code = EXIT_FORBIDDEN if code == "no-permission" else EXIT_NO
         raise CommandError(failed.get("error_message", "the registry refused it"), exit_code, code)
-
-
-@click.command(cls=CliCommand, short_help="Wait until enough instances serve.")
-@click.argument("service", shell_complete=service_names)
-@click.option("--count", type=click.IntRange(1), default=1, show_default=True, help="Instances to wait for.")
-def wait(service: str, count: int) -> None:
-    """Wait until --count instances of SERVICE are serving. The default --timeout is one minute.
-
-    The exit code is 1 after a timeout, and 3 if no node responded.
-
-    Example: artemis wait orders --count 3 --timeout 5m
-    """
-    deadline = time.monotonic() + (options().timeout or WAIT_S)
-    with connect(budget_s=min(TIMEOUT_S, options().timeout or WAIT_S)) as client:
-        warn_of_expiry(client, options().timeout or WAIT_S)
-        view = client.follow(service)
-        cause = "see artemis status"
-        if view.revision is None:  # a view retries after any error, so check once for a rejected token or a TLS error
-            with connect(budget_s=min(1.0, timeout_s())) as once:
-                try:
-                    once.lookup(service)
-                except Unavailable as exc:
-                    cause = exc.message
-        while (up := len(view.instances)) < count or view.stale:
-            if time.monotonic() >= deadline:
-                if view.revision is None:
-                    raise _unavailable(service, cause)
-                if view.stale:
-                    raise _unavailable(service, "see artemis status")
-                raise CommandError(f"{counted(up, 'instance')} of {service} up, not {count}", code="not-in-time")
-            time.sleep(POLL_S)
-    show({"service_id": service, "up": up, "revision": view.revision}, [f"{counted(up, 'instance')} of {service} up"])
-
-
-def _unavailable(service: str, cause: str) -> CommandError:
-    return CommandError(f"no node reported how many instances of {service} are up; {cause}", EXIT_UNAVAILABLE)

@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from artemis.api.cli.api_client import allow_long_requests, connect, need_leader, read, warn_of_expiry
-from artemis.api.cli.changes import change_options, change_traffic, submit
+from artemis.api.cli.changes import change_traffic, submit, traffic_options
 from artemis.api.cli.commands.completion import instance_names, service_names
 from artemis.api.cli.commands.history import hint_other_spelling, subject_of, table_with_actors
 from artemis.api.cli.commands.readers import advise_on_readers
@@ -49,7 +49,7 @@ _target_options = combine(
         strict=True,
         help="The region of the instances. [default: where they are registered]",
     ),
-    change_options,
+    traffic_options(strict=True),
 )
 """The parameters that ``pull-out`` and ``bring-back`` share."""
 
@@ -63,7 +63,7 @@ _target_options = combine(
     "--min-available",
     metavar="N",
     type=click.IntRange(min=1),
-    help="Change nothing unless each service that loses an instance keeps N available ones.",
+    help="Change nothing unless each service that loses an instance keeps N available addresses that get requests.",
 )
 @click.option(
     "--wait", "wait_s", metavar="TIME", type=seconds_or_zero, help="Wait this long for --min-available to be met."
@@ -71,7 +71,8 @@ _target_options = combine(
 def pull_out(for_s: float | None, min_available: int | None, wait_s: float | None, **params: Any) -> None:
     """Take an INSTANCE of SERVICE, a machine, a zone or a group out of traffic.
 
-    The instances stay registered. They stay out until bring-back, even if they or the registry restart.
+    The instances stay registered. They stay out until bring-back, even if they or the registry restart. A target
+    without instances is refused, unless it is already out; --no-strict drains it in advance.
 
     Example: artemis pull-out --ip 10.0.0.7 --reason "its disk fails"
     """
@@ -119,7 +120,8 @@ def _pull_out_when_possible(what: Row, params: Row, for_s: float | None, wait_s:
 def bring_back(**params: Any) -> None:
     """Return an INSTANCE of SERVICE, a machine, a zone or a group to traffic.
 
-    Instances that are also out for another reason stay out, and a warning names that reason.
+    If the target has a pull-out with your --by, only that one ends. Otherwise all its pull-outs end. A warning names
+    each reason for which instances stay out.
 
     Example: artemis bring-back --ip 10.0.0.7 --reason "new disk"
     """
@@ -175,8 +177,8 @@ def _registered(target: Row, params: Row) -> list[Row]:
     """
     if params["region"] is not None and "group_id" not in target:
         return []  # the region is already known, and listing a zone's instances may be expensive
-    if "ip" in target:  # an IPv6 address has many spellings
-        query = {"machine" if ":" in target["ip"] else "text": target["ip"]}
+    if "ip" in target:
+        query = {"machine": target["ip"]}
     elif "all_services" in target:
         query = {"zone": target["zone_id"]}
     else:

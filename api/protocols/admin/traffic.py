@@ -28,10 +28,10 @@ from artemis.api.service.context import CallContext
 from artemis.api.service.errors import BelowMinimum
 from artemis.api.service.history import ActorInfo
 from artemis.api.service.text import whole_number
-from artemis.api.service.traffic.service import PULL_OUT, UNTIL_MS_MAX, Intent
+from artemis.api.service.traffic.service import UNTIL_MS_MAX, Intent
 from artemis.errors import InvalidInput
 from artemis.management.minimum import WORK_MAX
-from artemis.management.model import Operations, Target
+from artemis.management.model import PULL_OUT, Operations, Target
 from artemis.model import canonical
 
 ROWS_MAX = 1_000
@@ -50,7 +50,7 @@ MinAvailable = (
         Meta(
             ge=1,
             le=WORK_MAX,
-            description="Fail with HTTP 409 unless each service that loses an instance keeps this many available ones.",
+            description="Fail with HTTP 409 unless each affected service keeps this many available addresses.",
         ),
     ]
     | UnsetType
@@ -73,7 +73,10 @@ class Machine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """All instances with this address, of all services. An instance without `ip` has its URL's host as its address."""
 
     ip: Name
-    region_id: Region = UNSET
+    region_id: (
+        Annotated[str, Meta(description="By default that of its instances. Required if they are in several regions.")]
+        | UnsetType
+    ) = UNSET
 
 
 class ServiceZone(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -177,7 +180,7 @@ class TrafficRoutes:
             return self._below_minimum_response(request, exc)
 
     async def bring_back(self, request: DialectRequest) -> ApiResponse:
-        """End all pull-outs of a target, whoever began them."""
+        """End the author's own pull-out of a target or, if there is none, all its pull-outs."""
         return await self._change(request, await parse_body(request, self._deps.settings, BringBack), out=False)
 
     async def traffic(self, request: DialectRequest) -> ApiResponse:
@@ -222,8 +225,15 @@ class TrafficRoutes:
     ) -> ApiResponse:
         target = self._target(body)
         call, intent = intent_of(self._deps, request, body, "pull-out" if out else "bring-back", "create")
+        names_region = body.machine is UNSET or body.machine.region_id is not UNSET
         effect = await self._traffic.change(
-            call, target, intent, out=out, duration_ms=duration_ms, min_available=min_available
+            call,
+            target,
+            intent,
+            out=out,
+            names_region=names_region,
+            duration_ms=duration_ms,
+            min_available=min_available,
         )
         return respond(self._deps.node, request, to_fields(effect), "linearizable")
 

@@ -268,7 +268,8 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "bringBack",
             "Bring instances back",
-            "Removes all pull-outs of this target. Instances that another pull-out covers stay out.",
+            "Ends the pull-out of this target that has the same `by`, or else all its pull-outs. "
+            "Instances that another pull-out covers stay out.",
             _OPERATED,
             {
                 "summary": "1 of 1 instances of orders",

@@ -25,9 +25,8 @@ from artemis.api.service.events.model import (
 )
 from artemis.api.service.slicing import slices
 from artemis.api.service.text import percent
-from artemis.api.service.traffic.service import PULL_OUT
 from artemis.management.forgotten import ForgottenRows
-from artemis.management.model import FailoverChange, GroupOperation, LinkChange, LogRow, RouteRule, Target
+from artemis.management.model import PULL_OUT, FailoverChange, GroupOperation, LinkChange, LogRow, RouteRule, Target
 from artemis.model import canonical
 from artemis.regions.commands import ALL_SERVICES
 from artemis.registry import Registry

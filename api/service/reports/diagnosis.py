@@ -24,7 +24,6 @@ from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
 from artemis.api.service.spelling import closest_name
 from artemis.api.service.text import counted, shown
 from artemis.api.service.times import prose_time
-from artemis.api.service.traffic.service import PULL_OUT
 from artemis.auth.actor import Actor
 from artemis.auth.scopes import ServiceScope
 from artemis.catalog.alarms import node_name_of
@@ -32,7 +31,7 @@ from artemis.catalog.copies import mark_of
 from artemis.changes import IMPORTED, OWN, InstanceChange
 from artemis.health.table import Check
 from artemis.machines import canonical_address, machine_of
-from artemis.management.model import Target, TrafficOperation
+from artemis.management.model import PULL_OUT, Target, TrafficOperation
 from artemis.model import Instance, InstanceKey, Record, canonical, is_available
 from artemis.registry import Registry
 from artemis.weights import CANARY, own_weight

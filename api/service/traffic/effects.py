@@ -13,7 +13,6 @@ from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices
 from artemis.api.service.text import counted, shown
 from artemis.api.service.traffic.availability import Availability, AvailableCount, availability_batches, describe
-from artemis.api.service.traffic.minimum import ServingAddresses
 from artemis.api.service.traffic.unmatched import explain_unmatched
 from artemis.auth.scopes import ServiceScope
 from artemis.catalog.part import Catalog
@@ -41,7 +40,6 @@ WarningCode = Literal[
     "unrouted",
     "pooled",
     "one-worker",
-    "weak-minimum",
     "unchanged",
     "more",
 ]
@@ -85,17 +83,12 @@ class Effect(Struct, frozen=True):
 class _ServiceTally:
     """Adds up the effect on one service, batch by batch."""
 
-    def __init__(
-        self, registry: Registry, service_id: str, target: Target, *, is_out: bool, min_available: int
-    ) -> None:
+    def __init__(self, registry: Registry, service_id: str, target: Target, *, is_out: bool) -> None:
         view, routing = registry.whole_service(service_id), registry.management.routing
         self._service_id = service_id if view is None else view.service_id
         self._target, self._is_out = target, is_out
         self._covered = self._changed = self._listed = 0
         self._before, self._after = AvailableCount(), AvailableCount()
-        self._loses_one = False
-        self._minimum = min_available
-        self._addresses = ServingAddresses(min_available)
         rules = routes_of(routing.rules.of_service(canonical(service_id))[:WARNINGS_MAX], routing.groups, ()).rules
         self._routed = [(rule, ZoneShares(rule), ZoneShares(rule)) for rule in rules]
         """Each route rule, with the available instances of its groups before and after the change."""
@@ -115,8 +108,6 @@ class _ServiceTally:
         self._listed += sum(each.listed for each in after)
         self._before.add(before)
         self._after.add(after)
-        self._loses_one = self._loses_one or any(old.serving for old, _ in covered)
-        self._addresses.add(after)
         for _, old_shares, new_shares in self._routed:
             for shares, instances in ((old_shares, before), (new_shares, after)):
                 for each in instances:
@@ -134,16 +125,6 @@ class _ServiceTally:
             available_before=self._before.available,
             available=self._after.available,
         )
-
-    def weak_minimum(self) -> Iterator[TrafficWarning]:
-        """A warning if the service meets ``min_available`` only by instances that share an address or have weight 0."""
-        addresses = self._addresses.count
-        if self._loses_one and addresses < self._minimum <= self._after.available:
-            text = (
-                f"{shown(self._service_id)} meets the minimum of {self._minimum} only by counting instances that share "
-                f"an address or have the weight 0. Without those, it keeps {addresses}."
-            )
-            yield TrafficWarning("weak-minimum", text)
 
     def emptied_groups(self) -> Iterator[TrafficWarning]:
         """A warning for each group that loses its last available instance while a route rule sends requests to it."""
@@ -194,7 +175,6 @@ async def measure(
     *,
     was_out: bool,
     is_out: bool,
-    min_available: int = 0,
 ) -> Effect:
     """Compare what clients get with ``target`` in its old and its new state, and all else as it is now."""
     key = target.canonical
@@ -203,7 +183,7 @@ async def measure(
     others: list[TrafficWarning] = []
     slicer = Slicer(HEAVY_BATCH_SIZE)
     for service_id in await _services_of(registry, key):
-        tally = _ServiceTally(registry, service_id, key, is_out=is_out, min_available=min_available)
+        tally = _ServiceTally(registry, service_id, key, is_out=is_out)
         async for before, after in availability_batches(registry, filters, service_id, {key: was_out}, {key: is_out}):
             tally.add(before, after)
         service = tally.result()
@@ -214,20 +194,30 @@ async def measure(
         if is_out and not service.available:
             urgent.append(none_available(registry, service.service_id, key))
         elif is_out and not was_out:
-            urgent += tally.weak_minimum()
             others += tally.emptied_groups()
         if is_out:
             others += tally.one_worker
         if not (is_out and was_out):
             others += tally.unchanged
         del urgent[WARNINGS_MAX + 1 :], others[WARNINGS_MAX + 1 :]
-    if not services.count and (is_out or not was_out):
+    if not services.count and not was_out:
         urgent.append(TrafficWarning("no-match", await explain_unmatched(registry, target, scope, pulling_out=is_out)))
     elif was_out and is_out:
         urgent.append(TrafficWarning("already-out", f"The {describe(target)} was already pulled out."))
     elif not was_out and not is_out:
         urgent.append(TrafficWarning("not-out", f"The {describe(target)} had no pull-out of its own."))
     return Effect(services.summary(), services.first(), bounded(chain(urgent, others)), bool(services.losing_all))
+
+
+async def covers_any(registry: Registry, target: Target) -> bool:
+    """Whether a canonical target covers an instance. Unlike ``measure``, this stops at the first."""
+    slicer = Slicer(HEAVY_BATCH_SIZE)
+    for service_id in await _services_of(registry, target):
+        async for (batch,) in availability_batches(registry, None, service_id, {}):
+            if any(target in each.targets for each in batch):
+                return True
+            await slicer.spend(len(batch))
+    return False
 
 
 def none_available(registry: Registry, service_id: str, pulled_out: Target | None = None) -> TrafficWarning:

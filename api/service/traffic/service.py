@@ -9,7 +9,7 @@ register later, and it does not affect leases. Each call is one command, so all 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, nullcontext, suppress
 from typing import NamedTuple
 
@@ -22,16 +22,22 @@ from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.discovery.consistency import ReadConsistency, ReadOptions
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.errors import PermissionDenied, Rejected
-from artemis.api.service.history import actor_suffix
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import slices
 from artemis.api.service.text import shown
-from artemis.api.service.traffic.availability import describe
 from artemis.api.service.traffic.edit_audit import audit_details
 from artemis.api.service.traffic.edit_limits import bounded_edits, check_cost, services_of
-from artemis.api.service.traffic.effects import Effect, TrafficWarning, bounded, measure
+from artemis.api.service.traffic.effects import Effect, TrafficWarning, bounded, covers_any, measure
 from artemis.api.service.traffic.minimum import check_minimum
+from artemis.api.service.traffic.pull_outs import (
+    check_replacement,
+    locate_machine,
+    operations_on,
+    plan_bring_back,
+    still_out,
+)
 from artemis.api.service.traffic.sweeps import wait_for_sweep
+from artemis.api.service.traffic.unmatched import explain_unmatched
 from artemis.api.service.validation import WriteValidator
 from artemis.api.service.writes.commit import commit, optimistic, update
 from artemis.api.service.writes.retries import earlier_result, idempotency_key
@@ -39,19 +45,13 @@ from artemis.auth.scopes import ServiceScope
 from artemis.errors import InvalidInput, Unavailable
 from artemis.machines import canonical_address
 from artemis.management.edits import Begin, Edit, End, Manage, ManageWithMinimum, PutGroup, PutLogical, RoutesAre
-from artemis.management.model import Author, GroupKey, Operations, Target
+from artemis.management.model import PULL_OUT, Author, GroupKey, Operations, Target, TrafficOperation
 from artemis.management.routes import ACTIVE
 from artemis.management.routing import Routing
 from artemis.model import canonical
-from artemis.nodes.migration import NODE_MAINTENANCE
-from artemis.nodes.sweep import SERVICE_MAINTENANCE
 from artemis.outcomes import Managed, Transacted
 
-PULL_OUT = "pull-out"
-"""Name of a pull-out in the operation log, unless the protocol has its own."""
 UNTIL_MS_MAX = 366 * 86_400_000
-_MAINTENANCE = frozenset({SERVICE_MAINTENANCE, NODE_MAINTENANCE})
-"""Names of the pull-outs that store Consul's maintenance mode."""
 
 
 class Intent(NamedTuple):
@@ -123,69 +123,53 @@ class TrafficService:
         intent: Intent,
         *,
         out: bool,
+        names_region: bool,
         duration_ms: int | None = None,
         min_available: int | None = None,
     ) -> Effect:
         """Pull a target out or bring it back, and report what that changes for clients.
 
-        A pull-out raises ``BelowMinimum`` if a service would lose an instance and keep fewer than ``min_available``.
+        Unless the request ``names_region``, a machine is taken to be in the region of its instances. A pull-out raises
+        ``BelowMinimum`` if a service would lose an instance and keep fewer than ``min_available``.
         """
         self._authorize_target(call, target)  # also in a dry run
         await self.prepare(call, intent)
-        registry = self._node.registry
+        registry, by = self._node.registry, intent.by
         if out:
             self._reject_failover_target(target.canonical)  # also in a dry run
-        if target.kind == "server":
-            # An earlier pull-out may be stored under another spelling of an IPv6 address.
-            stored = ":" not in target.name or registry.management.operations_on(target.canonical)
-            target = target if stored else replace(target, name=canonical_address(target.name))
-        # A retry reports the effect of the first attempt.
         is_retry = self.is_retry(call, intent)
-        standing = registry.management.operations_on(target.canonical)
+        if target.kind == "server":
+            target = await locate_machine(registry, target, out=out, names_region=names_region, is_retry=is_retry)
+        standing = operations_on(registry, target)
+        # A retry reports the effect of the first attempt.
         was_out = not out if is_retry else bool(standing)
-        replaced = list(_time_limit_warnings(standing, duration_ms)) if out and not is_retry else []
-        # Undoing an operator's pull-out must not end the maintenance that the instance's owner has begun.
-        names = {operation.name for row in standing for operation in row.operations}
-        keeps_maintenance = not out and bool(names & _MAINTENANCE) and (is_retry or bool(names - _MAINTENANCE))
+        if intent.strict and not is_retry and not standing and not await covers_any(registry, target.canonical):
+            text = await explain_unmatched(registry, target, self.read_scope(call), pulling_out=out)
+            raise Rejected(f"{text} Nothing was changed. To accept a target without instances, add --no-strict.")
 
-        async def effect() -> Effect:
-            state = self._node.registry  # a snapshot may have replaced the registry
-            if keeps_maintenance:
-                measured = await measure(state, self._filters, target, self.read_scope(call), was_out=True, is_out=True)
-                text = f"The {describe(target)} is still out: it is in Consul's maintenance mode."
-                return replace(measured, warnings=[TrafficWarning("still-out", text)])
-            measured = await measure(
-                state,
-                self._filters,
-                target,
-                self.read_scope(call),
-                was_out=was_out,
-                is_out=out,
-                min_available=min_available or 0,
-            )
-            return replace(measured, warnings=bounded([*replaced, *measured.warnings]))
-
-        conditional = None
+        staying: list[TrafficOperation] = []
+        if out:
+            warnings = [] if is_retry else check_replacement(registry, target, by, duration_ms)
+            command = _pull_out_command(target, by, PULL_OUT, duration_ms)
+        else:
+            warnings = []
+            ends, staying = plan_bring_back(target, standing, by)
+            command = Manage(ends, by)
         if min_available is not None:
-            pull_out = _pull_out_command(target, intent.by, PULL_OUT, duration_ms)
-            conditional = ManageWithMinimum(pull_out, target, min_available)
+            conditional = ManageWithMinimum(command, target, min_available)
             if not is_retry:
                 await check_minimum(self._node, conditional)
-        if intent.dry_run or intent.strict:
-            expected = await effect()
-            self.check_strict(call, intent, expected.warnings)
-            if intent.dry_run:
-                return expected
-        if conditional is not None:
-            await self._commit_with_minimum(call, conditional, intent.request)
-        elif out:
-            await self.pull_out(call, target, intent.by, duration_ms=duration_ms, request=intent.request)
-        elif keeps_maintenance:
-            ends = tuple(End(target, name) for name in sorted(names - _MAINTENANCE))
-            await self._commit(call, Manage(ends, intent.by), intent.request)
-        else:
-            await self.bring_back(call, target, intent.by, request=intent.request)
-        return await effect()
+            if not intent.dry_run:
+                await self._commit_with_minimum(call, conditional, intent.request)
+        elif not intent.dry_run:
+            await self._commit(call, command, intent.request)
+
+        registry = self._node.registry  # a snapshot may have replaced the registry
+        if not out and not intent.dry_run:
+            staying = operations_on(registry, target)
+        is_out = out or bool(staying)
+        effect = await measure(registry, self._filters, target, self.read_scope(call), was_out=was_out, is_out=is_out)
+        return replace(effect, warnings=bounded(still_out(target, staying) if staying else warnings + effect.warnings))
 
     def authorize(self, call: CallContext, service_id: str) -> None:
         """Raise ``PermissionDenied`` if the caller's token is limited to other services."""
@@ -392,14 +376,3 @@ def _pull_out_command(target: Target, by: Author, operation: str, duration_ms: i
         key = GroupKey(target.service_id, target.region_id, target.zone_id, target.name)
         edits.insert(0, PutGroup(key, "", None, ACTIVE, create_only=True))
     return Manage(tuple(edits), by)
-
-
-def _time_limit_warnings(standing: Iterable[Operations], duration_ms: int | None) -> Iterator[TrafficWarning]:
-    """Warn if the new pull-out replaces an earlier one on the same target, and so changes when that one expires."""
-    for earlier in (operation for row in standing for operation in row.operations):
-        if earlier.name == PULL_OUT and (earlier.until_ms, duration_ms) != (None, None):
-            had = "no time limit" if earlier.until_ms is None else "a time limit"
-            now = "lasts until it is brought back" if duration_ms is None else "expires at the new time"
-            who = shown(earlier.by.operator_id) + actor_suffix(earlier.by.actor)
-            text = f"This replaces the pull-out by {who}, which had {had}. It now {now}."
-            yield TrafficWarning("replaced", text)

@@ -138,7 +138,10 @@ def _below_minimum(shortfall: Shortfall, minimum: int) -> BelowMinimum:
     services = ", ".join(f"{shown(service_id)} would keep {count}" for service_id, count in first)
     if shortfall.service_count > SERVICES_SHOWN:
         services += f", and {counted(shortfall.service_count - SERVICES_SHOWN, 'other service')} too few"
-    message = f"each service must keep {counted(minimum, 'available instance')}, but {services}; nothing was changed"
+    message = (
+        f"each service must keep {counted(minimum, 'available instance')}, but {services}; nothing was changed. "
+        "Instances count once per host and port, and only with a weight and a share above 0"
+    )
     return BelowMinimum(message, shortfall.remaining)
 
 

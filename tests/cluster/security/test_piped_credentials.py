@@ -32,8 +32,8 @@ def run(tmp_path_factory):
 @pytest.mark.parametrize(
     "line",
     [
-        "pull-out db db-1 --reason r",
-        "bring-back db db-1 --reason r",
+        "pull-out db db-1 --reason r --no-strict",
+        "bring-back db db-1 --reason r --no-strict",
         "status",
         "describe db",
         "debug - > debug.tar.gz",

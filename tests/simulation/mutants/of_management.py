@@ -43,7 +43,7 @@ def compare_targets_as_they_are_spelled(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("P6", "operations.OperationTable.end", MODEL)
 def return_with_the_first_operation_that_ends(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(OperationTable, "end", lambda self, target, name: self.drop(target.canonical))
+    patch.setattr(OperationTable, "end", lambda self, target, name, owner: self.drop(target.canonical))
 
 
 @mutant("P6", "operations.OperationTable.due", MODEL)

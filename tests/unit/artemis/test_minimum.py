@@ -16,7 +16,7 @@ from artemis.regions.imports import STALE_AFTER_MS
 from artemis.worker_ids import worker_instance
 from tests.support.checks import PASSING_TCP, TCP, CheckedReplica
 from tests.support.regions import ImportingReplica, bring_back, pull_out, put
-from tests.support.replica import frozen_bytes, instance, register, renew_keys
+from tests.support.replica import Replica, frozen_bytes, instance, register, renew_keys
 
 A, B = instance(instance_id="a", ip="10.0.0.1"), instance(instance_id="b", ip="10.0.0.2")
 HOUR_MS = 3_600_000
@@ -190,3 +190,11 @@ def test_the_work_and_the_outcome_are_bounded(monkeypatch):
     assert replica.propose(conditional(zone)).reason == "too-large"
     replica.propose(register(A, *[instance(instance_id=f"i{number}") for number in range(50)]))
     assert short_services(replica, target_of(A), 3) == {}, "the count ends at the minimum"
+
+
+@pytest.mark.parametrize("other", [{"ip": "10.0.0.2"}, {"ip": "10.0.0.3", "metadata": {"weight": "0"}}])
+@pytest.mark.parametrize(("log_format", "short"), [(12, {}), (13, {"orders": 1})])
+def test_addresses_and_weights_count_since_format_13(other, log_format, short):
+    replica = Replica(log_format=log_format)
+    replica.propose(register(A, B.replace(port=80), instance(instance_id="c", port=80, **other)))
+    assert short_services(replica, target_of(A), 2) == short

@@ -48,7 +48,7 @@ def _key(target: Target) -> Row:
 
 
 def _names(stored: Operations) -> list[str]:
-    return [operation.name for operation in stored.operations]
+    return list(dict.fromkeys(operation.name for operation in stored.operations))
 
 
 def group_operations_row(group: Group, stored: Operations | None) -> Row | None:

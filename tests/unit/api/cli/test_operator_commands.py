@@ -129,8 +129,8 @@ def test_a_zone_is_drained_for_all_services_only_on_request(artemis, client) -> 
 def test_a_typo_is_a_warning_unless_strict(artemis, line, hint) -> None:
     strict = artemis(f"{line} --reason x --strict")
     assert (strict.code, strict.out) == (2, "")
-    assert strict.err.endswith(f"Did you mean {hint}? Nothing was changed.\n")
-    lenient = artemis(f"{line} --reason x")
+    assert f"Did you mean {hint}? Nothing was changed." in strict.err
+    lenient = artemis(f"{line} --reason x --no-strict")
     assert (lenient.code, f"Did you mean {hint}?\n" in lenient.err) == (0, True)
 
 

@@ -89,7 +89,7 @@ def test_a_missing_name_is_explained(artemis, linked, line, expected):
 
 @pytest.mark.parametrize("target", ["--ip 10.2.0.3", "--zone far", "orders --zone far", "orders --group blue"])
 def test_a_pull_out_that_matches_only_failover_instances_names_their_service(artemis, target):
-    assert "Pull them out of the service 'orders@eu'." in artemis(f"pull-out {target} {DRY_RUN}")
+    assert "Pull them out of the service 'orders@eu'." in artemis(f"pull-out {target} {DRY_RUN}", code=2)
 
 
 @pytest.mark.parametrize("target", ["orders --zone z1", "orders --group default", "--zone z1", "--ip 10.1.0.1"])
@@ -99,7 +99,7 @@ def test_failover_instances_do_not_make_the_region_of_a_pull_out_ambiguous(artem
 
 
 def test_a_misspelled_import_gets_the_nearest_import(artemis):
-    assert "Did you mean 'orders@eu'?" in artemis(f"pull-out ordrs@eu db-1@eu {DRY_RUN}")
+    assert "Did you mean 'orders@eu'?" in artemis(f"pull-out ordrs@eu db-1@eu {DRY_RUN}", code=2)
 
 
 def test_a_pull_out_promises_failover_only_if_a_region_has_instances(artemis, linked):

@@ -161,7 +161,7 @@ def test_a_typo_gets_the_nearest_match_and_fails_only_if_strict(target, hint) ->
         member("orders-1", zone_id="eu-west-1a", group_id="blue", ip="10.30.0.7", port=8080, machine_name="rack-3")
     )
     for path in ("bring-back", "pull-out"):
-        assert lab.refusal(path, **target, strict=True).endswith(f"{hint} Nothing was changed.")
+        assert f"{hint} Nothing was changed." in lab.refusal(path, **target, strict=True)
         ((code, text),) = warnings_of(lab.change(path, **target))
         assert (code, text.endswith(hint)) == ("no-match", True)
     assert lab.get("traffic")["out_total"] == 1

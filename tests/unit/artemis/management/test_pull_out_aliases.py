@@ -101,7 +101,7 @@ def test_the_command_needs_no_region_for_a_machine_with_and_without_one(monkeypa
 
 def test_old_formats_replay_as_before_and_the_upgrade_applies_their_pull_outs() -> None:
     lab = Lab(member("x", region_id=None, ip=IP), worker("w", 7), member("y"), log_format=6)
-    lab.change("pull-out", machine={"ip": IP})
+    lab.change("pull-out", machine={"ip": IP, "region_id": "lab"})
     lab.change("pull-out", instance={"service_id": "orders", "instance_id": "w"})
     assert lab.served() == ["x", "w-7", "y"]
     lab.cluster.log_format = 7
