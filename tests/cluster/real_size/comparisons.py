@@ -169,7 +169,7 @@ def bring_back(run, _record):
 
     run(f"bring-back --ip {FAR_MACHINE['ip']} --reason repaired")
     assert not machine()
-    run(f"pull-out --ip {FAR_MACHINE['ip']} --region {FAR_MACHINE['region_id']} --reason again")
+    run(f"pull-out --ip {FAR_MACHINE['ip']} --region {FAR_MACHINE['region_id']} --reason again --no-strict")
 
 
 @compares("failover list", is_durable=True)
