@@ -83,6 +83,26 @@ def java(linked, query="", **headers):
     return {each["ip"] for each in service["instances"]}
 
 
+def snake_service(linked, query="rule=canary"):
+    found = linked.api.get(f"/api/discovery/service?service_id=orders&{query}").json()["service"]
+    return {each["ip"] for each in found["instances"]}
+
+
+def snake_region(linked, query="rule=canary"):
+    return snake_service(linked, f"region_id=lab&{query}")
+
+
+def snake_lookup(linked, query="rule=canary"):
+    body = {"discovery_configs": [{"service_id": "orders"}, {"service_id": "unknown"}]}
+    found = linked.api.post(f"/api/discovery/lookup?{query}", body).json()["services"][0]
+    return {each["ip"] for each in found["instances"]}
+
+
+def snake_list(linked, query="rule=canary"):
+    (found,) = linked.api.get(f"/api/discovery/services?{query}").json()["services"]
+    return {each["ip"] for each in found["instances"]}
+
+
 def java_list(linked):
     (service,) = linked.api.get("/artemis/api/discovery/services.json").json()["services"]
     return {each["ip"] for each in service["instances"]}
@@ -188,6 +208,16 @@ def test_a_request_chooses_another_rule_or_none(view):
     assert view(linked, "rule=COLORS") == {STABLE_1: 1, STABLE_2: 1, NEXT: 3}
     assert view(linked, "rule=none") == view(linked, "rule=unknown") == {STABLE_1: 1, STABLE_2: 1, NEXT: 1}
     assert view(linked) == {STABLE_1: 1, STABLE_2: 1}
+
+
+@pytest.mark.parametrize("view", [snake_service, snake_region, snake_lookup, snake_list])
+def test_a_snake_case_lookup_hides_a_share_of_0_only_on_request(view):
+    linked, everything = orders(), {STABLE_1, STABLE_2, NEXT}
+    assert view(linked) == everything
+    for percent, expected in ((0, {STABLE_1, STABLE_2}), (10, everything), (100, {NEXT})):
+        set_canary(linked, percent)
+        assert view(linked) == view(linked, "rule=Canary") == expected
+        assert view(linked, "") == view(linked, "rule=none") == view(linked, "rule=colors") == everything
 
 
 def test_an_empty_rule_name_is_refused():

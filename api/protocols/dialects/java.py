@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence, Set
-from itertools import filterfalse
 from operator import itemgetter
 
 import msgspec
@@ -189,20 +188,15 @@ def _row(encoded: bytes) -> bytes:
     return _encode_row(_Row(*_in_order(_decode_values(encoded))))
 
 
-def _shown(records: Iterable[Record], table: RoutingTable) -> Iterable[Record]:
-    """Omit the instances to which the route rule gives no traffic. Java clients without an RPC library ignore rules."""
-    return filterfalse(table.excludes, records) if table.shares else records
-
-
 def _rows(records: Iterable[Record], table: RoutingTable) -> bytes:
-    records, held = _shown(records, table), table.service.held
+    records, held = table.without_excluded(records), table.service.held
     return b",".join(
         [_dump(_record_fields(each, held)) if each.lease_id in held else _row(each.encoded) for each in records]
     )
 
 
 def _revised_rows(records: Iterable[Record], table: RoutingTable) -> bytes:
-    records, held = _shown(records, table), table.service.held
+    records, held = table.without_excluded(records), table.service.held
     return b",".join(
         [
             _dump(_record_fields(each, held) | {"leaseEpoch": each.lease_id, "revision": each.revision})

@@ -134,7 +134,7 @@ class Snake(Dialect):
     ) -> bytes:
         """``only_up``: omit instances that do not serve (``rust-http.md`` 1.2)."""
         rows, held = [], table.service.held
-        for record in records:
+        for record in table.without_excluded(records):
             instance = record.instance
             if only_up and not table.state(record, instance).is_serving:
                 continue

@@ -112,6 +112,11 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
         "available nor pulled out.",
         {**_TEXT, "enum": list(get_args(Health))},
     ),
+    "rule": (
+        "Omit the instances to which the route rule of this name, such as `canary`, gives no traffic. Watches do not "
+        "report traffic shares, so poll instead.",
+        _TEXT,
+    ),
     "collapse": ("One event for each action of an operator, including changes of route rules.", {"type": "boolean"}),
     "include": ("Further events, separated by commas: `keys`, `tokens`, `primaries`, `leaders`, or `all`.", _TEXT),
     "key_text": ("Omit single-key writes whose key does not contain this text. Case-insensitive.", _TEXT),

@@ -12,8 +12,9 @@ Rows are computed on demand, because views cache what they have encoded and rare
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from enum import StrEnum
+from itertools import filterfalse
 from sys import getsizeof
 from typing import NamedTuple
 
@@ -166,6 +167,10 @@ class RoutingTable:
         """Whether the route rule gives a serving instance a share of 0. Formats without weights omit such instances."""
         share = self.shares.get(record.lease_id)
         return share is not None and not share.weight
+
+    def without_excluded(self, records: Iterable[Record]) -> Iterable[Record]:
+        """Omit the instances to which the route rule gives no traffic, for clients that ignore rules."""
+        return filterfalse(self.excludes, records) if self.shares else records
 
     def endpoint(self, record: Record) -> Endpoint | None:
         """The row of a record of this service. None if the instance has no usable host."""

@@ -210,16 +210,15 @@ async def services_response(
 
 
 def _rule(request: DialectRequest) -> str:
-    """Return the name of the route rule to apply, which is always ``NO_RULE`` outside the Java dialect. Instances to
-    which the rule gives no traffic are omitted from the response, because Java clients cannot split traffic by weight.
+    """Return the name of the route rule to apply. Instances to which it gives no traffic are omitted from the response.
 
-    The Python client uses the Java dialect too, but gets no rule by default: it applies rules itself, and updates its
-    cache from watches, which show all instances. It is recognized by the timeout header, which it always sends
-    and no Java client does.
+    The default for Java clients is the canary rule, because they cannot split traffic by weight. Other clients get no
+    rule by default, because they may update their caches from watches, which show all instances. That includes the
+    Python client, which uses the Java dialect and applies rules itself. It is recognized by the timeout header, which
+    it always sends and no Java client does.
     """
-    if request.dialect.strict:
-        return NO_RULE
-    return read_rule(request.query, NO_RULE if TIMEOUT_MS in request.raw_headers else CANARY)
+    is_java = not request.dialect.strict and TIMEOUT_MS not in request.raw_headers
+    return read_rule(request.query, CANARY if is_java else NO_RULE)
 
 
 def _regions(request: ApiRequest) -> list[str]:
