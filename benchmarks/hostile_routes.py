@@ -183,6 +183,7 @@ EXAMPLES: dict[str, Example] = {
     "POST /api/bring-back": Example({"zone": {"service_id": "$", "zone_id": "z"}, **_BY}),
     "POST /api/rules/set": Example(_RULE | {"groups": [{"group_id": "g", "zone_id": "z", "weight": 1}]}),
     "POST /api/release": Example(_RULE),
+    "POST /api/rules/promote": Example(_RULE | {"group_id": "g", "force": True}),
     "POST /api/rules/rollback": Example(_RULE | {"group_id": "g"}),
     "POST /api/rules/delete": Example(_RULE),
     "POST /api/tokens/create": Example({"id": "t", "right": "register", "services": ["s#"], "force": True}),

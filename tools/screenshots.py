@@ -54,6 +54,7 @@ FOR_REVIEW = {
     "instance-imported": f"instance?service=sms&instance=sms-1@{sample_data.OTHER_REGION}",
     "new-canary": "canary?service=orders",
     "canary": "canary?service=checkout&group=canary&percent=25",
+    "promote": "promote?service=checkout&group=canary",
     "roll-back": "roll-back?service=checkout&group=canary",
     "delete-rule": "delete-rule?service=checkout",
     "probe": "probe?service=checkout&instance=checkout-3",

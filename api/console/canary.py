@@ -1,4 +1,4 @@
-"""The forms that start a canary, change its share, roll it back and delete its rule. Each previews its effect."""
+"""The forms that start a canary, change its share, promote it, roll it back and delete its rule, after a preview."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def canary(api: ApiClient, query: Form) -> PageContent:
             raise
         return PageContent({**fields, "problem": error.message})
     percent = f"{request['canary']['percent']:f}".rstrip("0").removesuffix(".")
-    return PageContent(fields, command_line("canary set", service, group, percent, options=[REASON]))
+    return PageContent(fields, command_line("canary set", service, group, percent, options=_options(query)))
 
 
 async def _submit_canary(api: ApiClient, form: Form) -> str | FormResponse:
@@ -53,9 +53,30 @@ async def _submit_canary(api: ApiClient, form: Form) -> str | FormResponse:
     return await _commit(api, "rules/set", request, preview, form, done="canary")
 
 
+async def promote(api: ApiClient, query: Form) -> PageContent:
+    """Preview the end of a rollout, which gives a group all requests."""
+    request = {**_group_request(query), **_force(query)}
+    try:
+        fields = await _preview(api, "rules/promote", request)
+    except ConsoleError as error:
+        if error.status != HTTPStatus.BAD_REQUEST:
+            raise
+        return PageContent({"problem": error.message})
+    command = command_line("canary promote", request["service_id"], request["group_id"], options=_options(query))
+    return PageContent(fields, command)
+
+
+async def _submit_promotion(api: ApiClient, form: Form) -> str | FormResponse:
+    api.require_current()
+    preview = await promote(api, form)
+    if "problem" in preview.fields:
+        return FormResponse(HTTPStatus.BAD_REQUEST, preview)
+    return await _commit(api, "rules/promote", {**_group_request(form), **_force(form)}, preview, form, done="promote")
+
+
 async def roll_back(api: ApiClient, query: Form) -> PageContent:
     """Preview a rollback, which removes a group's share of the traffic and drains its instances."""
-    request = _rollback_request(query)
+    request = _group_request(query)
     command = command_line("canary rollback", request["service_id"], request["group_id"], options=[REASON])
     return PageContent(await _preview(api, "rules/rollback", request), command)
 
@@ -63,11 +84,11 @@ async def roll_back(api: ApiClient, query: Form) -> PageContent:
 async def _submit_rollback(api: ApiClient, form: Form) -> str | FormResponse:
     api.require_current()
     preview = await roll_back(api, form)
-    return await _commit(api, "rules/rollback", _rollback_request(form), preview, form, done="roll-back")
+    return await _commit(api, "rules/rollback", _group_request(form), preview, form, done="roll-back")
 
 
 async def delete_rule(api: ApiClient, query: Form) -> PageContent:
-    """Preview deleting the canary rule, which ends a rollout."""
+    """Preview deleting the canary rule, after which callers treat all instances alike."""
     request = _rule_request(query)
     command = command_line("rule delete", request["service_id"], CANARY, options=[REASON])
     return PageContent(await _preview(api, "rules/delete", request), command)
@@ -83,15 +104,24 @@ def _rule_request(form: Form) -> Row:
     return {"service_id": required_field(form, "service"), "rule": CANARY}
 
 
-def _rollback_request(form: Form) -> Row:
+def _group_request(form: Form) -> Row:
     return {**_rule_request(form), "group_id": required_field(form, "group")}
+
+
+def _force(form: Form) -> Row:
+    return {"force": True} if form.get("force") else {}
+
+
+def _options(form: Form) -> list[str]:
+    return ["--force", REASON] if form.get("force") else [REASON]
 
 
 def _share_request(form: Form) -> Row:
     group = required_field(form, "group").strip()
     with suppress(ValueError):
         if 0 <= (percent := float(form.get("percent", ""))) <= 100:
-            return {**_rule_request(form), "canary": {"group_id": group, "percent": abs(percent)}}  # not -0
+            share = {"group_id": group, "percent": abs(percent)}  # not -0
+            return {**_rule_request(form), "canary": share, **_force(form)}
     raise ConsoleError(HTTPStatus.BAD_REQUEST, "The share must be a number from 0 to 100, such as 10 or 0.5.")
 
 
@@ -127,13 +157,14 @@ async def _commit(
     codes = {warning["code"] for warning in result.content["warnings"]}
     if "none-available" in codes:
         done = "canary-none-available"
-    elif done == "canary" and codes & {"empty-group", "no-match"}:
+    elif done in ("canary", "promote") and codes & {"empty-group", "no-match"}:
         done = "canary-empty"
     return build_url("service", id=request["service_id"], seen=result.revision, done=done)
 
 
 FORMS: Mapping[str, FormPage] = {
     "canary": FormPage(canary, _submit_canary),
+    "promote": FormPage(promote, _submit_promotion),
     "roll-back": FormPage(roll_back, _submit_rollback),
     "delete-rule": FormPage(delete_rule, _submit_delete),
 }

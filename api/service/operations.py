@@ -190,6 +190,16 @@ RELEASE_RULE = Operation(
     audit_subject=("rule",),
     openapi="release",
 )
+PROMOTE_GROUP = Operation(
+    name="promote-group",
+    permission="operate",
+    read_limit="applied",
+    per_service=True,
+    writes=True,
+    rate_limit="manage",
+    audit_subject=("rule",),
+    openapi="promoteGroup",
+)
 ROLL_BACK_RULE = Operation(
     name="rollback",
     permission="operate",

@@ -90,6 +90,8 @@ class Region:
     in_maintenance: set[str] = field(default_factory=set)
     canaries: dict[str, dict[str, float]] = field(default_factory=dict)
     """By service: the weight of each group."""
+    rollbacks: set[tuple[str, ...]] = field(default_factory=set)
+    """Those of ``pull_outs`` that a rollback has begun."""
     policies: dict[str, int | None] = field(default_factory=dict)
     """By service: ``min_up``, or None for always."""
     failed_over: set[str] = field(default_factory=set)
@@ -195,8 +197,10 @@ def canary_weights(region, service, group, percent):
     """The other groups divide the rest as before, or else by their sizes. None if the node refuses the change."""
     if service not in region.canaries and not region.own(service):
         return None
-    others = {name: weight for name, weight in region.canaries.get(service, {}).items() if weight and name != group}
-    others = others or Counter(row.instance.group for row in region.own(service) if row.instance.group != group)
+    weights = region.canaries.get(service, {})
+    excluded = {group} | {target[3] for target in region.rollbacks if target[1] == service}
+    others = {name: weight for name, weight in weights.items() if weight and name not in excluded}
+    others = others or Counter(row.instance.group for row in region.own(service) if row.instance.group not in excluded)
     if not others and percent < 100:
         return None
     rest = {name: (100 - percent) * size / sum(others.values()) for name, size in others.items()}

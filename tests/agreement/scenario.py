@@ -200,6 +200,7 @@ class Scenario:
     @step
     async def bring_back(self, region, target):
         self.rules[region].pull_outs.remove(target)
+        self.rules[region].rollbacks.discard(target)
         await self._operate(self.rules[region], "bring-back", target)
 
     async def _operate(self, region, path, target):
@@ -246,6 +247,11 @@ class Scenario:
         model.pull_outs = {target for target in model.pull_outs if target[0] != "group"}
         model.pull_outs |= {
             ("group", each["service_id"], each.get("zone_id") or "", each["group_id"]) for each in groups
+        }
+        model.rollbacks = {
+            ("group", each["service_id"], each.get("zone_id") or "", each["group_id"])
+            for each in groups
+            if any(order.get("operation") == "rollback" for order in each["orders"])
         }
 
     @step

@@ -90,7 +90,7 @@ def test_a_dry_run_is_not_audited_as_applied(monkeypatch):
                 assert is_acknowledged(response), write
                 assert (line["applied"], node.is_unchanged) == (applied, dry_run), write
             supported.add(write.path)
-    assert len(supported) == 8
+    assert len(supported) == 9
 
 
 def test_a_claimed_name_is_only_a_note():

@@ -159,3 +159,27 @@ def test_a_token_must_be_permitted_to_operate_the_service(token, status, text):
     for action in ("canary", "enable-primary"):
         assert console.post(action, form).status_code in ((303,) if allowed else (400, 403))
     assert bool(shares(console)) == allowed
+
+
+def test_a_canary_is_promoted(console):
+    page = console.confirm("canary", preview(console, "10"))
+    promotion = console.get(page.link("promote?service=orders&group=next"))
+    assert "next 10% → 100%" in promotion.text
+    assert_command_exists(promotion)
+    console.confirm("promote", promotion)
+    assert shares(console) == {"stable": "0%", "next": "100%"}
+
+
+@pytest.mark.parametrize(("action", "share"), [("canary", "25%"), ("promote", "100%")])
+def test_discarding_staged_weights_takes_force(console, action, share):
+    console.confirm("canary", preview(console, "10"))
+    fields = {"service": "orders", "group": "next", "percent": "25"}
+    mine = console.get(action, **fields)
+    staged = {"group_id": "next", "percent": 50}
+    console.operate("rules/set", service_id="orders", rule="canary", canary=staged, stage=True)
+    assert "has staged weights" in console.confirm(action, mine, 400).text
+    assert shares(console)["next"] == "10%"
+    forced = console.get(action, **fields, force="on")
+    assert assert_command_exists(forced)["force"]
+    console.confirm(action, forced)
+    assert shares(console)["next"] == share

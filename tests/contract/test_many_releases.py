@@ -143,7 +143,7 @@ def test_a_staged_weight_is_not_unlinked_unseen():
     assert any(link.unreleased_weight == 5 for link in rule.links)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(former_groups, "KEPT_MAX", 1)
-        service.canary(10)
+        service.canary(10, force=True)
     assert service.linked_groups() == set(map(group, (1, KEPT_MAX - 1, KEPT_MAX, KEPT_MAX + 1)))
 
 
@@ -210,7 +210,7 @@ SHAPES = [(200, 8), pytest.param((30, 4), marks=pytest.mark.repetition)]
 
 
 @pytest.mark.parametrize("crowded", SHAPES, indirect=True)
-@pytest.mark.parametrize("remedy", ["bring-back", "delete"])
+@pytest.mark.parametrize("remedy", ["bring-back", "delete", "promote"])
 def test_a_rule_full_of_abandoned_releases_can_be_rolled_back_and_freed(crowded, remedy):
     service, before = crowded, len(crowded.linked_groups())
     assert service.serving() == {group(0), group(service.number)}
@@ -219,6 +219,8 @@ def test_a_rule_full_of_abandoned_releases_can_be_rolled_back_and_freed(crowded,
     service.linked.remove(*instances(service.number))
     if remedy == "delete":
         service.change("rules/delete")
+    elif remedy == "promote":
+        service.change("rules/promote", group_id=group(0))
     else:
         service.linked.commit(Manage(tuple(map(End, service.linked.node.registry.management.operations)), ARTEMIS))
     service.start_release()

@@ -238,6 +238,7 @@ def test_the_examples_are_what_a_node_answers(monkeypatch: pytest.MonkeyPatch) -
         "listMachines",
         "listLostServices",
         "dismissLosses",
+        "promoteGroup",
         "setRule",
         "release",
         "rollBackRule",

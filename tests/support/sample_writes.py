@@ -154,6 +154,7 @@ TRAFFIC = [
     operate("bring-back", machine={"ip": "10.9.9.9"}),
     operate("rules/set", **weights("other", stable=1, next=1)),
     operate("release", service_id="orders", rule="split"),
+    operate("rules/promote", service_id="orders", rule="split", group_id="next", force=True),
     operate("rules/rollback", service_id="orders", rule="split"),
     operate("rules/rollback", service_id="orders", rule="split", group_id="next")._replace(note="of a group"),
     operate("rules/delete", service_id="orders", rule="split"),

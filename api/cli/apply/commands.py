@@ -58,7 +58,8 @@ def _print_schema(context: click.Context, _option: click.Parameter, is_given: bo
 @click.option(
     "--force",
     is_flag=True,
-    help="Keep the stored value where a variable is empty or unset, and accept a carriage return in a variable.",
+    help="Keep the stored value where a variable is empty or unset, accept a carriage return in a variable, and "
+    "discard the staged weights of rules that change.",
 )
 @single_option(
     "--set",

@@ -28,6 +28,7 @@ _CANARY_RULE = click.option("--rule", "name", metavar="RULE", default=CANARY, sh
 _STAGE = click.option(
     "--stage", is_flag=True, help="Store the weights without applying them. artemis release applies them."
 )
+_FORCE = click.option("--force", is_flag=True, help="Discard weights that are staged.")
 
 
 def _percent(text: str) -> float:
@@ -46,6 +47,8 @@ def _group_weight(text: str) -> dict[str, object]:
 
 def _change(path: str, verb: str, service: str, name: str, fields: Mapping[str, object], params: Any) -> None:
     what = {"service_id": service, "rule": name, **fields}
+    if params.get("force"):  # nodes of version 0.9.0 refuse the field
+        what["force"] = True
     change_traffic(path, what, params, done=f"{verb} {name} of {service}:", name=service)
 
 
@@ -57,7 +60,7 @@ def _set_weights(service: str, name: str, fields: Mapping[str, object], params: 
 
 @click.group("canary", cls=CliGroup, short_help="Send a percentage of the requests to a new version.")
 def canary() -> None:
-    """Send a percentage of a service's requests to one group, or roll that group back.
+    """Send a percentage of a service's requests to one group, then promote that group or roll it back.
 
     Example: artemis canary set orders next 10 --reason "version 2"
     """
@@ -69,12 +72,13 @@ def canary() -> None:
 @click.argument("percent", type=_percent)
 @_CANARY_RULE
 @_STAGE
+@_FORCE
 @change_options
 def set_canary(service: str, group: str, percent: float, name: str, stage: bool, **params: Any) -> None:
     """Send PERCENT of the requests for SERVICE to GROUP, and the rest to its other groups.
 
-    This creates the route rule if necessary. Use 100 to finish a rollout. The group keeps its traffic share when
-    instances or zones come and go.
+    This creates the route rule if necessary. The group keeps its traffic share when instances or zones come and go.
+    Groups that were rolled back get none of the rest.
 
     The Python client, Traefik, Envoy, xDS, SRV records and Consul's weights follow the share. DNS A records, Eureka,
     and the Java SDK without its RPC library have no weights: they only leave out a group whose share is 0.
@@ -88,6 +92,24 @@ def set_canary(service: str, group: str, percent: float, name: str, stage: bool,
         hint(UNWEIGHTED_CALLERS)
 
 
+@canary.command("promote", short_help="Finish a rollout.")
+@_SERVICE
+@click.argument("group")
+@_CANARY_RULE
+@click.option(
+    "--force", is_flag=True, help="Discard weights that are staged, and accept a group without an available instance."
+)
+@change_options
+def promote_canary(service: str, group: str, name: str, **params: Any) -> None:
+    """Send all requests for SERVICE to GROUP, and end the rollbacks of groups that have no instances left.
+
+    The rule stays, so the group of the next release gets no requests before it has a traffic share.
+
+    Example: artemis canary promote orders next --reason "no errors for a day"
+    """
+    _change("rules/promote", f"promoted {group} in", service, name, {"group_id": group}, params)
+
+
 @canary.command("rollback", short_help="Take a canary out of traffic.")
 @_SERVICE
 @click.argument("group")
@@ -96,13 +118,13 @@ def set_canary(service: str, group: str, percent: float, name: str, stage: bool,
 def roll_back_canary(service: str, group: str, name: str, **params: Any) -> None:
     """Set the traffic share of GROUP to 0 and pull it out, so that callers that ignore the rule avoid it too.
 
-    The group is brought back when it gets a traffic share again.
+    The group returns only when a command gives it a traffic share by name, or artemis rule rollback undoes this one.
 
     Example: artemis canary rollback orders next --reason "error rate"
     """
     _change("rules/rollback", "rolled back", service, name, {"group_id": group}, params)
     verb = "would also be" if params["dry_run"] else "is also"
-    hint(f"The group {printable(group)} {verb} pulled out, until it gets a share again.")
+    hint(f"The group {printable(group)} {verb} pulled out, until you give it a share again.")
 
 
 @click.group("rule", cls=CliGroup, short_help="Create, reweight, roll back and delete route rules.")
@@ -118,6 +140,7 @@ def rule() -> None:
 @_RULE
 @click.argument("weights", metavar="GROUP[@ZONE]=WEIGHT…", nargs=-1, required=True, type=_group_weight)
 @_STAGE
+@_FORCE
 @change_options
 def set_rule(service: str, name: str, weights: tuple[dict[str, object], ...], stage: bool, **params: Any) -> None:
     """Create a RULE of SERVICE, or replace its weights. Name every group that has a weight.
@@ -135,6 +158,9 @@ def set_rule(service: str, name: str, weights: tuple[dict[str, object], ...], st
 @change_options
 def roll_back_rule(service: str, name: str, **params: Any) -> None:
     """Restore the weights that a RULE of SERVICE had before its last change. A second rollback undoes the first.
+
+    Groups that were rolled back stay out, unless that was the last change. Weights from before the rule was deleted
+    are never restored.
 
     Example: artemis rule rollback orders colors --reason "green is slow"
     """

@@ -1,4 +1,4 @@
-"""``…/api/rules/set``, ``…/rules/rollback``, ``…/rules/delete`` and ``…/api/release``.
+"""``…/api/rules/set``, ``…/rules/promote``, ``…/rules/rollback``, ``…/rules/delete`` and ``…/api/release``.
 
 The docstrings of the request structs appear in the OpenAPI document.
 """
@@ -16,8 +16,9 @@ from artemis.api.protocols.admin.traffic import By, DryRun, Name, Reason, Strict
 from artemis.api.protocols.common.bodies import parse_body, to_fields
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
+from artemis.api.service.traffic.rollbacks import ROLLBACK
+from artemis.api.service.traffic.rule_history import RELEASE, STAGE
 from artemis.api.service.traffic.rule_plans import CanaryShare, GroupWeight
-from artemis.api.service.traffic.rules import ROLLBACK
 
 GROUPS_MAX = 100
 
@@ -39,6 +40,17 @@ class SetRule(RuleChange, frozen=True, kw_only=True, forbid_unknown_fields=True)
     groups: Annotated[list[GroupWeight], Meta(min_length=1, max_length=GROUPS_MAX)] | UnsetType = UNSET
     canary: CanaryShare | UnsetType = UNSET
     stage: Annotated[bool, Meta(description="The weights take effect only after `release`.")] = False
+    # Unset by default, so that the fingerprint of a request without it is the same in every release.
+    force: Annotated[bool, Meta(description="Discard weights that are staged.")] | UnsetType = UNSET
+
+
+class PromoteGroup(RuleChange, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The group that gets all requests at the end of a rollout."""
+
+    group_id: Name
+    force: Annotated[
+        bool, Meta(description="Discard weights that are staged, and accept a group without an available instance.")
+    ] = False
 
 
 class RollBackRule(RuleChange, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -53,15 +65,25 @@ async def set_rule(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     given = [each for each in (body.groups, body.canary) if each is not UNSET]
     if len(given) != 1:
         raise bad_request("body: must have either groups or canary")
-    call, intent = intent_of(deps, request, body, "set-rule", "stage" if body.stage else "reweight")
-    effect = await deps.layer.rules.set_weights(call, body.service_id, body.rule, given[0], intent, stage=body.stage)
+    call, intent = intent_of(deps, request, body, "set-rule", STAGE if body.stage else "reweight")
+    effect = await deps.layer.rules.set_weights(
+        call, body.service_id, body.rule, given[0], intent, stage=body.stage, force=body.force is True
+    )
+    return respond(deps.node, request, to_fields(effect), "linearizable")
+
+
+async def promote(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """Finish a rollout."""
+    body = await parse_body(request, deps.settings, PromoteGroup)
+    call, intent = intent_of(deps, request, body, "promote-group", "reweight")
+    effect = await deps.layer.rules.promote(call, body.service_id, body.rule, body.group_id, intent, force=body.force)
     return respond(deps.node, request, to_fields(effect), "linearizable")
 
 
 async def release(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """Activate the staged weights of a route rule."""
     body = await parse_body(request, deps.settings, RuleChange)
-    call, intent = intent_of(deps, request, body, "release", "release")
+    call, intent = intent_of(deps, request, body, "release", RELEASE)
     effect = await deps.layer.rules.release(call, body.service_id, body.rule, intent)
     return respond(deps.node, request, to_fields(effect), "linearizable")
 

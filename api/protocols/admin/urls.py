@@ -44,6 +44,7 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         route(POST, "/bring-back", traffic.bring_back, operations.BRING_BACK),
         route(POST, "/release", partial(rules.release, deps), operations.RELEASE_RULE),
         route(POST, "/rules/set", partial(rules.set_rule, deps), operations.SET_RULE),
+        route(POST, "/rules/promote", partial(rules.promote, deps), operations.PROMOTE_GROUP),
         route(POST, "/rules/rollback", partial(rules.roll_back, deps), operations.ROLL_BACK_RULE),
         route(POST, "/rules/delete", partial(rules.delete_rule, deps), operations.DELETE_RULE),
         route(GET, "/history", partial(history.history, deps), operations.GET_HISTORY),

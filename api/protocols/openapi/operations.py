@@ -15,7 +15,7 @@ from artemis.api.protocols.admin import schemas as admin
 from artemis.api.protocols.admin.checks import RunChecks, TtlReport
 from artemis.api.protocols.admin.losses import Dismissal
 from artemis.api.protocols.admin.members import ChangeMember
-from artemis.api.protocols.admin.rules import RollBackRule, RuleChange, SetRule
+from artemis.api.protocols.admin.rules import PromoteGroup, RollBackRule, RuleChange, SetRule
 from artemis.api.protocols.admin.traffic import BringBack, PullOut
 from artemis.api.protocols.openapi import schemas
 from artemis.api.protocols.openapi.schemas import described, response, response_of
@@ -95,7 +95,7 @@ _COPY = {"name": "eu", "state": "current", "age_ms": 500, "revision": 1, "instan
 _POLICY = {"service_id": "orders", "regions": ["eu"], "min_up": 2, "by": "ann", "reason": "second site"}
 _DEGRADED = schemas.described(str, "Why the member's history database was not used, or lacks the latest events.")
 _READ = ("x-artemis-consistency", "x-artemis-min-revision", "x-artemis-max-stale-ms", "x-artemis-timeout-ms")
-_READ_INSTANCES = (*_READ, "x-artemis-instance-revisions")
+_READ_INSTANCES = (*_READ, "x-artemis-instance-revisions", "rule")
 _WRITE = ("x-artemis-request-id", "x-artemis-timeout-ms")
 
 _VERSION = described(int, "The revision of the response.", extra_json_schema=admin.INT64)
@@ -527,7 +527,8 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "setRule",
             "Create a route rule, or change its weights",
-            "The weights take effect at once and together, unless `stage` is true.",
+            "The weights take effect at once and together, unless `stage` is true. Refused if that would discard "
+            "staged weights, unless `force` is true or a group gets the weight 0.",
             _RULE_CHANGED,
             _rule_example("default 100%", 10, 1.0),
             _WRITE,
@@ -535,9 +536,21 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             {**_RULE_CHANGE, "groups": [{"group_id": "default", "weight": 10}]},
         ),
         DocumentedOperation(
+            "promoteGroup",
+            "Finish a rollout",
+            "Gives one group all requests, and ends the rollback pull-outs of groups without instances. Refused if the "
+            "group has no available instance or the rule has staged weights, unless `force` is true.",
+            _RULE_CHANGED,
+            _rule_example("default 100%", 100, 1.0),
+            _WRITE,
+            PromoteGroup,
+            {**_RULE_CHANGE, "group_id": "default"},
+        ),
+        DocumentedOperation(
             "release",
             "Activate the staged weights of a route rule",
-            "In a dry run, `rule` is the rule as it is now.",
+            "In a dry run, `rule` is the rule as it is now. Refused if a group with a staged weight has been "
+            "rolled back since.",
             _RULE_CHANGED,
             _rule_example("default 100%", 20, 1.0),
             _WRITE,
@@ -547,7 +560,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "rollBackRule",
             "Withdraw a canary, or restore the previous weights",
-            "A group that is withdrawn stays pulled out until it gets a weight again.",
+            "A group that is withdrawn stays pulled out until a request names it, or undoes that rollback.",
             _RULE_CHANGED,
             _rule_example("default 100%", 10, 1.0),
             _WRITE,

@@ -33,7 +33,7 @@ from artemis.api.service.declarative.describing import (
     difference,
     foreign_protocol,
 )
-from artemis.api.service.declarative.rule_weights import new_weights, without_rolled_back
+from artemis.api.service.declarative.rule_weights import new_weights, wanted_weights, without_rolled_back
 from artemis.api.service.declarative.variables import (
     FilledChecks,
     kept_secret,
@@ -50,7 +50,9 @@ from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 from artemis.api.service.teams.service import TeamService
 from artemis.api.service.text import shown
 from artemis.api.service.traffic.edit_limits import bounded_edits, check_cost
-from artemis.api.service.traffic.rules import RuleService
+from artemis.api.service.traffic.rollbacks import Rollbacks
+from artemis.api.service.traffic.rule_plans import Planner, drains, nonzero
+from artemis.api.service.traffic.rules import STAGED_WEIGHTS, RuleService, keeping_out
 from artemis.api.service.validation import Extras, InstanceSpec, ItemFailure, WritePolicy, WriteValidator
 from artemis.catalog.alarms import node_name_of
 from artemis.catalog.commands import Unregister
@@ -60,8 +62,8 @@ from artemis.errors import InvalidInput
 from artemis.health.commands import RegisterChecked
 from artemis.health.definitions import address_fields
 from artemis.keys.model import DeleteKey, PutKey, WriteKeys
-from artemis.management.edits import DeleteRule, End, Manage
-from artemis.management.model import Author, GroupKey
+from artemis.management.edits import DeleteRule, Manage
+from artemis.management.model import Author, GroupKey, RouteRule
 from artemis.management.routing import ScopedName
 from artemis.model import Instance, InstanceKey, canonical
 from artemis.ownership import ObjectRef
@@ -102,9 +104,17 @@ class ObjectPlanner:
     """Plans the objects of one apply. The methods raise ``ArtemisError`` for an object that cannot be applied."""
 
     def __init__(
-        self, services: Services, registry: Registry, principal: Principal | None, by: Author, *, is_admin: bool
+        self,
+        services: Services,
+        registry: Registry,
+        principal: Principal | None,
+        by: Author,
+        *,
+        is_admin: bool,
+        force: bool,
     ) -> None:
-        """``is_admin`` is known in every access mode, unlike ``principal``."""
+        """``is_admin`` is known in every access mode, unlike ``principal``. ``force`` discards staged weights."""
+        self._force = force
         self._is_admin = is_admin
         self._teams = services.teams.visibility(principal)
         self._services = services
@@ -181,13 +191,14 @@ class ObjectPlanner:
             case Team():
                 return self._team(definition)
 
-    def removal(self, ref: ObjectRef) -> Command:
+    async def removal(self, ref: ObjectRef) -> Command:
         """The step that deletes an object."""
         match ref.kind:
             case "instance":
                 return Unregister((ref.instance_key,))
             case "rule":
-                return Manage((DeleteRule(ref.service_id, ref.name),), self._by)
+                edits = keeping_out([DeleteRule(ref.service_id, ref.name)], await self._rule_planner(ref, None), {})
+                return Manage(tuple(edits), self._by)
             case "primary":
                 return SetElection(ref.service_id, enabled=False)
             case "failover":
@@ -240,11 +251,13 @@ class ObjectPlanner:
         return Comparison(RegisterChecked((checked,)), fields, warnings, filled.credentials)
 
     async def _rule(self, rule: Rule, ref: ObjectRef) -> Comparison:
-        sizes = await self._count_groups(ref.service_id)
         management = self._registry.management
         stored = management.routing.rules.get(ScopedName(ref.service_id, ref.name))
         stored = None if stored is None or stored.deleted else stored
-        rule, rolled_back = without_rolled_back(rule, stored, self._services.rules.rolled_back(ref.service_id))
+        planner = await self._rule_planner(ref, stored)
+        sizes = planner.registered
+        is_drain = drains(wanted_weights(rule), planner.current)
+        rule, rolled_back = without_rolled_back(rule, planner.rollbacks.names)
         warnings = [
             f"group {shown(name)} was rolled back; it stays out with weight 0 until bring-back and another apply"
             for name in rolled_back
@@ -253,9 +266,13 @@ class ObjectPlanner:
             if stored is None:
                 raise InvalidInput("groups", "every group with a weight was rolled back; bring one back first")
             return Comparison(warnings=warnings)
-        weights = new_weights(rule, stored, sizes, self._home_region)
+        weights = new_weights(rule, stored, planner)
         if weights is None:
             return Comparison(warnings=warnings)
+        if planner.discards_staged(weights):
+            if not (self._force or is_drain):
+                raise Rejected(f"the rule {shown(rule.name)} {STAGED_WEIGHTS}")
+            warnings.append("this discards the staged weights of the rule")
 
         names = {key.name for key in sizes}
         for group in rule.groups:
@@ -263,14 +280,12 @@ class ObjectPlanner:
                 warnings.append(f"no instance is in group {shown(group.group_id)}")
         if not sizes and ref.name != CANARY and any(group.zone_id is None for group in rule.groups):
             warnings.append("its zones are unknown until it has instances; apply it again then, or give zone_id")
-        edits = []
-        for edit in await self._services.rules.weight_edits(rule.service_id, rule.name, weights, planned=sizes):
-            # ``End`` would undrain a group. An automated apply must not undo an operator's rollback.
-            if isinstance(edit, End):
-                warnings.append(f"group {shown(edit.target.name)} was rolled back; it stays out until bring-back")
-            else:
-                edits.append(edit)
-        step = Manage(bounded_edits(edits), self._by)
+        # An automated apply must not undo an operator's rollback, so it ends no pull-out.
+        for key in nonzero(weights):
+            if key in planner.rollbacks.pulled_out:
+                warnings.append(f"group {shown(key.name)} was rolled back; it stays out until bring-back")
+        edits = await self._services.rules.weight_edits(rule.service_id, rule.name, weights, planned=sizes)
+        step = Manage(bounded_edits(keeping_out(edits, planner, weights)), self._by)
         check_cost(step, management)
         warnings = list(dict.fromkeys(warnings))  # a rolled-back group has added the same warning for each zone
 
@@ -280,6 +295,12 @@ class ObjectPlanner:
         if not fields:  # the shares are right, but the rule is inactive or lacks a zone
             fields = [FieldChange("applies to", "some zones", "all zones")]
         return Comparison(step, fields, warnings)
+
+    async def _rule_planner(self, ref: ObjectRef, stored: RouteRule | None) -> Planner:
+        rollbacks = Rollbacks(self._registry.management, ref.service_id)
+        planner = Planner(ref.service_id, self._home_region, ref.name, stored, rollbacks)
+        planner.registered = await self._count_groups(ref.service_id)
+        return planner
 
     async def _count_groups(self, service_id: str) -> Counter[GroupKey]:
         """The number of instances in each group of a service, with those that this apply defines."""

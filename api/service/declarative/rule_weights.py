@@ -6,54 +6,51 @@ their instance counts, which change all the time. So a rule matches if each grou
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Mapping
 
 from msgspec.structs import replace
 
 from artemis.api.service.declarative.definitions import Group, Rule
 from artemis.api.service.declarative.describing import describe_rule, released_weights
-from artemis.api.service.traffic.rule_plans import GroupWeight, Planner, Weights
+from artemis.api.service.traffic.rule_plans import GroupWeight, Planner, Weights, nonzero
 from artemis.management.model import GroupKey, RouteRule
 from artemis.management.routes import is_active
 from artemis.model import canonical
 from artemis.weights import CANARY
 
 
-def new_weights(rule: Rule, stored: RouteRule | None, sizes: Counter[GroupKey], home_region: str) -> Weights | None:
-    """The weights to store, or None if the rule matches. ``sizes``: the instances of each group after the apply."""
-    planner = Planner(rule.service_id, home_region, rule.name, stored)
-    planner.registered = sizes
+def wanted_weights(rule: Rule) -> list[GroupWeight]:
+    """The weights of a definition, as a request to set them would have them."""
+    return [GroupWeight(each.group_id, each.weight, each.zone_id) for each in rule.groups]
+
+
+def new_weights(rule: Rule, stored: RouteRule | None, planner: Planner) -> Weights | None:
+    """The weights to store, or None if the rule matches. ``planner`` has the instances that exist after the apply."""
+    sizes = planner.registered
     # Keep the zones of the stored rule, but zero their weights, so that a group missing from the definition gets none.
     planner.current = dict.fromkeys(planner.current, 0)
-    weights = planner.for_groups([GroupWeight(each.group_id, each.weight, each.zone_id) for each in rule.groups])
+    weights = planner.for_groups(wanted_weights(rule))
     if stored is None or not is_active(stored.status):
         return weights
     current = released_weights(stored)
-    if _nonzero(weights) == _nonzero(current):
+    if nonzero(weights) == nonzero(current):
         return None
     if not _covers_zones(rule, current, sizes):
         return weights
     return None if rule.groups == describe_rule(stored).groups or _has_shares(rule, current) else weights
 
 
-def without_rolled_back(rule: Rule, stored: RouteRule | None, rolled_back: Iterable[str]) -> tuple[Rule, list[str]]:
+def without_rolled_back(rule: Rule, rolled_back: Container[str]) -> tuple[Rule, list[str]]:
     """The definition with a weight of 0 for groups that were rolled back, and the names of those that lose a weight.
 
     A rollback drains only the zones that the group had at the time, so a weight would send requests to its instances in
-    any other zone. A group that has a weight in the stored rule is exempt: an operator has resumed it.
+    any other zone.
     """
-    current = {} if stored is None else _nonzero(released_weights(stored))
-    excluded = {name.strip() for name in rolled_back} - {key.name.strip() for key in current}
-    losing = [group for group in rule.groups if group.weight and canonical(group.group_id).strip() in excluded]
+    losing = [group for group in rule.groups if group.weight and canonical(group.group_id).strip() in rolled_back]
     if not losing:
         return rule, []
     groups = [replace(group, weight=0) if group in losing else group for group in rule.groups]
     return replace(rule, groups=groups), list(dict.fromkeys(group.group_id for group in losing))
-
-
-def _nonzero(weights: Weights) -> Weights:
-    return {key: weight for key, weight in weights.items() if weight}
 
 
 def _includes(group: Group, key: GroupKey) -> bool:
@@ -80,7 +77,7 @@ def _has_shares(rule: Rule, current: Weights) -> bool:
         if bool(zones) != bool(group.weight):
             return False
         # Weights that were divided among zones have been scaled up to thousands, and then rounded.
-        tolerance = 1 if total >= 1_000 and len(_nonzero(current)) > len(rule.groups) else 1e-6
+        tolerance = 1 if total >= 1_000 and len(nonzero(current)) > len(rule.groups) else 1e-6
         if abs(sum(zones) - total * group.weight / wanted_total) > tolerance:
             return False
         covered += sum(zones)

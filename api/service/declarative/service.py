@@ -74,6 +74,8 @@ class ApplyRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     reason: Annotated[str, Meta(max_length=1_000)] = ""
     variables: dict[str, Annotated[str, Meta(max_length=255)]] | UnsetType = UNSET
     """The variables that the client has resolved, by paths such as ``keys[0].value``."""
+    force: bool | UnsetType = UNSET
+    """Discard the staged weights of the rules that change."""
 
 
 class Problem(Struct, frozen=True):
@@ -314,7 +316,7 @@ class _Plan:
                 text = f"{label} is not pruned, because the set {shown(min(sharers))} defines it too, and takes it over"
                 result.warnings.append(Problem("", text))
             elif version == recorded:
-                operation.step, operation.change = self._planner.removal(ref), Change("delete", label)
+                operation.step, operation.change = await self._planner.removal(ref), Change("delete", label)
                 removed.append(ref)
             elif version != ABSENT:
                 text = f"{label} was changed since the last apply, so it is not pruned, and leaves the set"
@@ -453,7 +455,9 @@ class ApplyService:
     ) -> ApplyResult:
         registry = self._node.registry
         is_replay = earlier_result(self._node, key) is not None
-        planner = ObjectPlanner(self._services, registry, call.principal, by, is_admin=is_admin)
+        planner = ObjectPlanner(
+            self._services, registry, call.principal, by, is_admin=is_admin, force=request.force is True
+        )
         plan = _Plan(planner, registry, request)
         await plan.compute()
         # Planning yields, so a concurrent apply of this set may have made the plan inconsistent. A dry run tolerates

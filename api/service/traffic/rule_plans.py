@@ -7,8 +7,9 @@ only the sum over the zones counts (``artemis.weights``).
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Annotated
 
 from msgspec import Meta, Struct
@@ -17,9 +18,10 @@ from artemis.api.service.errors import Rejected
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 from artemis.api.service.text import shown
 from artemis.api.service.traffic.availability import Availability
+from artemis.api.service.traffic.rollbacks import Rollbacks
 from artemis.api.service.traffic.shares import group_of
 from artemis.errors import InvalidInput
-from artemis.management.model import GroupKey, LinkChange, LogRow, RouteRule
+from artemis.management.model import GroupKey, RouteRule
 from artemis.management.routes import WEIGHT_MAX, fixed_weight
 from artemis.management.zone_shares import round_weights
 from artemis.model import canonical
@@ -40,7 +42,10 @@ class GroupWeight(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class CanaryShare(Struct, frozen=True, forbid_unknown_fields=True):
-    """The traffic share of one group. The others divide the rest in their previous ratio, or by instance count."""
+    """The traffic share of one group. The others divide the rest in their previous ratio, or by instance count.
+
+    Groups that were rolled back get none of it.
+    """
 
     group_id: Annotated[str, Meta(pattern=r"\S")]
     percent: Annotated[float, Meta(ge=0, le=100)]
@@ -49,12 +54,19 @@ class CanaryShare(Struct, frozen=True, forbid_unknown_fields=True):
 class Planner:
     """Computes weights for one rule from the instances of its service."""
 
-    def __init__(self, service_id: str, region_id: str, name: str, rule: RouteRule | None) -> None:
+    def __init__(
+        self, service_id: str, region_id: str, name: str, rule: RouteRule | None, rollbacks: Rollbacks
+    ) -> None:
         """``region_id`` is the region given to new groups if the service has no instances to take it from."""
         self._service_id, self._region_id = canonical(service_id), canonical(region_id)
+        self._name = name
         self._by_name = canonical(name) == CANARY
+        self.rollbacks = rollbacks
         links = () if rule is None or rule.deleted else rule.links
         self.current: Weights = {link.group: fixed_weight(link.weight) for link in links}
+        self._staged: Weights | None = None
+        if any(link.weight != link.unreleased_weight for link in links):
+            self._staged = {link.group: fixed_weight(link.unreleased_weight) for link in links}
         self.registered = Counter[GroupKey]()
         self._available = Counter[GroupKey]()
 
@@ -70,14 +82,22 @@ class Planner:
                 self._available[key] += each.available
 
     def groups_named(self, name: str) -> list[GroupKey]:
-        """The groups with this name that have instances or are in the rule.
+        """The groups with this name that have instances, are in the rule, or were rolled back.
 
         Client-side load balancers ignore white space around the name of a group, so without an exact match it is
         ignored here too.
         """
-        keys, name = {**self.current, **self.registered}, canonical(name)
+        keys, name = {**self.current, **self.registered, **self.rollbacks.pulled_out}, canonical(name)
         exact = [key for key in keys if key.name == name]
         return exact or [key for key in keys if key.name.strip() == name.strip()]
+
+    def has_available(self, name: str) -> bool:
+        """Whether the group with this name has an available instance."""
+        return any(self._available[key] for key in self.groups_named(name))
+
+    def discards_staged(self, weights: Weights) -> bool:
+        """Whether the rule has staged weights that writing ``weights`` would replace with others."""
+        return self._staged is not None and nonzero(self._staged) != nonzero(weights)
 
     def for_groups(self, wanted: Sequence[GroupWeight]) -> Weights:
         """The weights for an explicit list. Raises ``InvalidInput`` if it is ambiguous or incomplete."""
@@ -102,11 +122,25 @@ class Planner:
         name = next((key.name for key in self.groups_named(wanted.group_id)), canonical(wanted.group_id))
         others = self._current_by_name(name) or self._sizes_by_name(self.registered, name)
         if not others and wanted.percent < 100:
-            raise Rejected(f"{shown(self._service_id)} has no instances outside group {shown(name)} to take the rest")
+            raise self._nothing_takes_the_rest(name)
         exact = self._divide(name, wanted.percent)
         for other, size in others.items():
-            exact |= self._divide(other, (100 - wanted.percent) * size / others.total())
+            share = (100 - wanted.percent) * size / others.total()
+            exact |= self._divide(other, share, skips=self.rollbacks.excludes)
         return _whole_numbers(exact)
+
+    def _nothing_takes_the_rest(self, name: str) -> Rejected:
+        text = f"{shown(self._service_id)} has no instances outside group {shown(name)} to take the rest"
+        rolled_back = [key.name for key in self.registered if key.name != name]
+        if not rolled_back:
+            return Rejected(text)
+        command = self.command("set", rolled_back[0], "100")
+        return Rejected(f"{text}, except in groups that were rolled back. To use one of them, run: {command}")
+
+    def command(self, verb: str, *arguments: str) -> str:
+        """An ``artemis canary`` command for this rule, to be shown in a message."""
+        option = () if self._by_name else ("--rule", self._name)
+        return shlex.join(("artemis", "canary", verb, self._service_id, *arguments, *option))
 
     def _as_canary_weights(self, exact: Mapping[GroupKey, float]) -> dict[GroupKey, float]:
         """Adapt explicit weights to the canary rule, which applies the weight of a group to all of its zones."""
@@ -119,23 +153,32 @@ class Planner:
         return {key: exact.get(key, 0.0) * scale for key in (*exact, *excluded)}
 
     def _current_by_name(self, excluded: str) -> Counter[str]:
+        sizes = self._sizes_by_name(self.current, excluded)
         if not self._by_name:
-            return self._sizes_by_name(self.current, excluded)
+            return sizes
         groups = (WeightedGroup(key.path, key.name, weight) for key, weight in self.current.items())
-        return Counter({name: size for name, size in weights_by_name(groups).items() if size and name != excluded})
+        return Counter({name: size for name, size in weights_by_name(groups).items() if name in sizes})
 
     def _sizes_by_name(self, sizes: Mapping[GroupKey, int], excluded: str) -> Counter[str]:
+        """Add up ``sizes`` for each group that may take a part of the rest."""
         by_name = Counter[str]()
         for key, size in sizes.items():
-            if size and key.name != excluded:
+            if size and key.name != excluded and not self.rollbacks.excludes(key):
                 by_name[key.name] += size
         return by_name
 
-    def _divide(self, name: str, weight: float, zone_id: str | None = None) -> dict[GroupKey, float]:
+    def _divide(
+        self,
+        name: str,
+        weight: float,
+        zone_id: str | None = None,
+        *,
+        skips: Callable[[GroupKey], bool] = lambda _: False,
+    ) -> dict[GroupKey, float]:
         """Divide a weight among the zones of a group, in proportion to their instances.
 
         The parts of the zones with available instances add up to ``weight``, because clients skip the other zones. In
-        the canary rule, the parts of all zones add up to ``weight``.
+        the canary rule, the parts of all zones add up to ``weight``. ``skips`` selects zones that get no part.
         """
 
         def in_zone(key: GroupKey) -> bool:
@@ -146,6 +189,7 @@ class Planner:
             # The group's instances have not started yet. Expect them wherever the service runs.
             places = {(key.region_id, key.zone_id): None for key in (*keys, *self.registered) if in_zone(key)}
             keys = [GroupKey(self._service_id, *place, canonical(name)) for place in places or [self._place(zone_id)]]
+        keys = [key for key in keys if not skips(key)]
         # A zone that is empty or drained keeps a weight, so that it gets requests again when it returns.
         sizes = {key: self._available[key] or self.registered[key] or 1 for key in keys}
         if self._by_name:
@@ -168,26 +212,24 @@ def _whole_numbers(exact: Mapping[GroupKey, float]) -> Weights:
     return round_weights({key: weight * scale for key, weight in exact.items()})
 
 
-async def previous_weights(rule: RouteRule, log: Sequence[LogRow], group_ids: Mapping[int, GroupKey]) -> Weights | None:
-    """The active weights of a rule before its last change, from the operation log. None if the log has none."""
-    staged: Weights = {}
-    released: Weights = {}
-    current = {link.group: weight for link in rule.links if (weight := fixed_weight(link.weight))}
-    previous: Weights | None = None
-    releasing = None
-    async for chunk in slices(log):
-        for row in chunk:
-            change = row.subject
-            if not isinstance(change, LinkChange) or change.rule_id != rule.id or change.group_id not in group_ids:
-                continue
-            if releasing is not None and (change.weight is not None or row.by != releasing):
-                # All rows of one release (activation of staged weights) are read, so ``released`` is a state that
-                # clients have seen.
-                releasing, state = None, {key: weight for key, weight in released.items() if weight}
-                previous = state if state and state != current else previous
-            key = group_ids[change.group_id]
-            if change.weight is not None:
-                staged[key] = fixed_weight(change.weight)
-            elif key in staged:
-                released[key], releasing = staged[key], row.by
-    return previous
+def as_percentages(weights: Weights) -> Weights:
+    """Scale a part of a rule's weights to 100%, so that ``weights_by_name`` cannot mistake their total."""
+    total = sum(weights.values())
+    return _whole_numbers({key: 100 * weight / total for key, weight in weights.items()})
+
+
+def nonzero(weights: Weights) -> Weights:
+    return {key: weight for key, weight in weights.items() if weight}
+
+
+def drains(wanted: Sequence[GroupWeight] | CanaryShare, current: Weights) -> bool:
+    """Whether a request takes a group out of traffic. That may be an emergency, so staged weights do not block it."""
+    if isinstance(wanted, CanaryShare):
+        return wanted.percent == 0
+    return any(
+        key.name.strip() == canonical(each.group_id).strip()
+        and (each.zone_id is None or canonical(each.zone_id) == key.zone_id)
+        for each in wanted
+        if not each.weight
+        for key in nonzero(current)
+    )

@@ -1,7 +1,8 @@
-"""Creates, reweights, releases, rolls back and deletes route rules. Each change is one command, and so atomic.
+"""Creates, reweights, releases, promotes, rolls back and deletes route rules. Each change is one atomic command.
 
 A route rule divides the requests of a service's callers among groups of instances, by weight. A new weight is staged
-until it is released. A pull-out drains instances.
+until it is released. A pull-out drains instances. A group that was rolled back (``rollbacks``) returns only if a
+request names it, or undoes that rollback.
 """
 
 from __future__ import annotations
@@ -22,10 +23,20 @@ from artemis.api.service.slicing import HEAVY_BATCH_SIZE, MEDIUM_BATCH_SIZE, Sli
 from artemis.api.service.spelling import suggestion
 from artemis.api.service.text import counted, percent, shown
 from artemis.api.service.traffic.availability import Assumed, Availability, availability_of, count_available, describe
-from artemis.api.service.traffic.edit_limits import bounded_edits
+from artemis.api.service.traffic.edit_limits import ITEMS_MAX, bounded_edits
 from artemis.api.service.traffic.effects import WARNINGS_MAX, TrafficWarning, bounded, none_available
 from artemis.api.service.traffic.former_groups import FormerGroups, former_groups, left_behind
-from artemis.api.service.traffic.rule_plans import CanaryShare, GroupWeight, Planner, Weights, previous_weights
+from artemis.api.service.traffic.rollbacks import Rollbacks
+from artemis.api.service.traffic.rule_history import read_history
+from artemis.api.service.traffic.rule_plans import (
+    CanaryShare,
+    GroupWeight,
+    Planner,
+    Weights,
+    as_percentages,
+    drains,
+    nonzero,
+)
 from artemis.api.service.traffic.service import Intent, TrafficService
 from artemis.api.service.traffic.shares import RuleShares, group_of, shares_of
 from artemis.api.service.traffic.unmatched import unknown_service
@@ -51,8 +62,7 @@ from artemis.management.routing import Routing, ScopedName
 from artemis.model import canonical
 from artemis.weights import CANARY, TrafficSplit
 
-ROLLBACK = "rollback"
-"""Name of the pull-out that hides a canary after its rollback, and the label of rollbacks in the operation log."""
+STAGED_WEIGHTS = "has staged weights, which this would discard. Release them first, or discard them with --force"
 
 
 class RuleEffect(Struct, frozen=True):
@@ -67,7 +77,7 @@ class RuleEffect(Struct, frozen=True):
 
 
 class _Plan(NamedTuple):
-    edits: Iterable[Edit]
+    edits: Sequence[Edit]
     warnings: Sequence[TrafficWarning] = ()
 
 
@@ -112,10 +122,14 @@ class RuleService:
         intent: Intent,
         *,
         stage: bool = False,
+        force: bool = False,
     ) -> RuleEffect:
-        """Create a rule or replace its weights. With ``stage``, they take effect only after ``release``."""
+        """Create a rule or replace its weights. With ``stage``, they take effect only after ``release``.
 
-        async def attempt(expected: RoutesAre) -> RuleEffect:
+        Raises ``Rejected`` instead of discarding staged weights, unless ``force`` is given or a group is drained.
+        """
+
+        async def plan() -> _Plan:
             rule = self._find(service_id, name)
             if stage and rule is None:
                 raise Rejected("stage: a new rule has no weights to keep until the release; create it first")
@@ -125,88 +139,164 @@ class RuleService:
             warnings = await self._unknown_groups(service_id, planner, names)
             if canonical(name) == CANARY and not isinstance(wanted, CanaryShare):
                 warnings += _pooled_zones(wanted)
+            if not force:
+                warnings += _check_staged(
+                    planner, name, weights, is_urgent=not stage and drains(wanted, planner.current)
+                )
             edits = await self.weight_edits(service_id, name, weights, stage=stage)
-            return await self._change(call, service_id, name, _Plan(edits, warnings), intent, expected)
+            if not stage:
+                edits += planner.rollbacks.end(nonzero(weights))
+            return _Plan(keeping_out(edits, planner, weights), warnings)
 
-        return await self._on_current_rules(call, service_id, intent, attempt)
+        return await self._on_current_rules(call, service_id, name, intent, plan)
+
+    async def promote(
+        self, call: CallContext, service_id: str, name: str, group_id: str, intent: Intent, *, force: bool = False
+    ) -> RuleEffect:
+        """Finish a rollout: give a group all requests, and end the rollbacks of groups that have no instances left.
+
+        Without ``force``, raises ``Rejected`` if the group has no available instance or the rule staged weights.
+        """
+
+        async def plan() -> _Plan:
+            planner = await self._planner(call, service_id, name, self._find(service_id, name))
+            weights = planner.for_canary(CanaryShare(group_id, 100))
+            warnings = await self._unknown_groups(service_id, planner, [group_id])
+            if not force:
+                if not planner.has_available(group_id):
+                    empty = f"Group {shown(group_id)} of {shown(service_id)} has no available instance."
+                    raise Rejected(f"{warnings[0].text if warnings else empty} To promote it anyway, use --force.")
+                _check_staged(planner, name, weights, is_urgent=False)
+            promoted = nonzero(weights)
+            edits = await self.weight_edits(service_id, name, weights) + planner.rollbacks.end(promoted)
+            edits = keeping_out(edits, planner, weights)
+            in_use = {key.name.strip() for key in (*planner.registered, *promoted)}
+            return _Plan(edits + planner.rollbacks.end_unused(in_use, ITEMS_MAX - len(edits)), warnings)
+
+        return await self._on_current_rules(call, service_id, name, intent, plan)
 
     async def release(self, call: CallContext, service_id: str, name: str, intent: Intent) -> RuleEffect:
         """Activate the staged weights of a rule. In a dry run, the result's ``rule`` shows them as still staged."""
 
-        async def attempt(expected: RoutesAre) -> RuleEffect:
+        async def plan() -> _Plan:
             rule = await self._require(call, service_id, name)
-            staged = [link for link in rule.links if link.weight != link.unreleased_weight]
-            edits: list[Edit] = []
-            if staged:
-                weights = {
-                    link.group: weight for link in rule.links if (weight := fixed_weight(link.unreleased_weight))
-                }
-                former = await former_groups(self._node.registry, rule, weights, stage=False)
-                edits += [DeleteLink(rule.name, key) for key in former.unlinked]
-            edits += [ReleaseLink(rule.name, link.group) for link in staged]
-            edits += self._end_rollbacks(link.group for link in staged if link.unreleased_weight)
-            warnings = [] if staged else [TrafficWarning("unchanged", "The rule has no staged weights.")]
-            effect = await self._change(call, service_id, name, _Plan(edits, warnings), intent, expected)
-            return replace(effect, rule=(await self.shares([rule]))[0]) if intent.dry_run else effect
+            staged = [link.group for link in rule.links if link.weight != link.unreleased_weight]
+            if not staged:
+                return _Plan([], [TrafficWarning("unchanged", "The rule has no staged weights.")])
+            weights = nonzero({link.group: fixed_weight(link.unreleased_weight) for link in rule.links})
+            planner = await self._planner(call, service_id, name, rule)
+            returning = [key for key in weights if planner.rollbacks.excludes(key)]
+            if returning:
+                # Only a weight that was staged after the rollback says that the group is to return.
+                named = (await read_history(self._node.registry.management, rule)).staged_since_rollback
+                if stale := [key for key in returning if key not in named]:
+                    raise Rejected(
+                        f"The staged weights include group {shown(stale[0].name)}, which was rolled back. "
+                        "Stage them again, with or without that group."
+                    )
+            former = await former_groups(self._node.registry, rule, weights, stage=False)
+            edits: list[Edit] = [DeleteLink(rule.name, key) for key in former.unlinked]
+            edits += [ReleaseLink(rule.name, key) for key in staged]
+            return _Plan(keeping_out(edits + planner.rollbacks.end(returning), planner, weights))
 
-        return await self._on_current_rules(call, service_id, intent, attempt)
+        effect = await self._on_current_rules(call, service_id, name, intent, plan)
+        if intent.dry_run:
+            return replace(effect, rule=(await self.shares([await self._require(call, service_id, name)]))[0])
+        return effect
 
     async def roll_back(
         self, call: CallContext, service_id: str, name: str, group_id: str | None, intent: Intent
     ) -> RuleEffect:
         """Withdraw a canary group: give it no weight and pull it out. Without a group, restore the previous weights."""
 
-        async def attempt(expected: RoutesAre) -> RuleEffect:
-            rule = await self._require(call, service_id, name)
-            management = self._node.registry.management
+        async def plan() -> _Plan:
             if group_id is None:
-                group_ids = {management.routing.groups[link.group].id: link.group for link in rule.links}
-                weights = await previous_weights(rule, management.log.rows(), group_ids)
-                if weights is None:
-                    raise Rejected(f"rule: {shown(rule.name)} has no earlier weights; set new ones, or delete it")
-                edits = await self.weight_edits(service_id, name, weights)
-                return await self._change(call, service_id, name, _Plan(edits), intent, expected)
+                return await self._plan_undo(call, service_id, name)
+            # A bad release may have started without the canary rule. A missing rule of another name is a typing error.
+            rule = (
+                self._find(service_id, name)
+                if canonical(name) == CANARY
+                else await self._require(call, service_id, name)
+            )
             planner = await self._planner(call, service_id, name, rule)
             if not (groups := planner.groups_named(group_id)):
                 similar = await suggestion(group_id, (key.name for key in (*planner.current, *planner.registered)))
                 raise Rejected(f"group_id: {shown(service_id)} has no group {shown(group_id)}.{similar}")
-            edits = await self.weight_edits(service_id, name, planner.for_canary(CanaryShare(group_id, 0)))
-            edits += [Begin(key.target, ROLLBACK) for key in groups]
-            return await self._change(call, service_id, name, _Plan(edits), intent, expected)
+            weights = planner.for_canary(CanaryShare(group_id, 0))
+            edits = await self.weight_edits(service_id, name, weights) + planner.rollbacks.begin(groups)
+            warnings = _check_staged(planner, name, weights, is_urgent=True)
+            return _Plan(keeping_out(edits, planner, weights), warnings)
 
-        return await self._on_current_rules(call, service_id, intent, attempt)
+        return await self._on_current_rules(call, service_id, name, intent, plan)
+
+    async def _plan_undo(self, call: CallContext, service_id: str, name: str) -> _Plan:
+        """Plan to restore the weights from before a rule's last change, and the rollbacks that it began or ended."""
+        rule = await self._require(call, service_id, name)
+        planner = await self._planner(call, service_id, name, rule)
+        history, rollbacks = await read_history(self._node.registry.management, rule), planner.rollbacks
+        if history.previous is None:
+            command = planner.command("rollback", "GROUP")
+            raise Rejected(f"rule: {shown(rule.name)} has no earlier weights. To withdraw a group, run: {command}")
+
+        # Other groups that have been rolled back since they had these weights stay out.
+        returning = history.withdrawn() & {key.name.strip() for key in history.previous}
+        left_out = [key for key in history.previous if rollbacks.excludes(key) and key.name.strip() not in returning]
+        weights = {key: weight for key, weight in history.previous.items() if key not in left_out}
+        if not weights:
+            raise Rejected(
+                f"rule: the earlier weights of {shown(rule.name)} are all for groups that were rolled back. To use one "
+                f"of them, run: {planner.command('set', left_out[0].name, '100')}. To withdraw a group, run: "
+                f"{planner.command('rollback', 'GROUP')}"
+            )
+        if left_out:
+            weights = as_percentages(weights)
+        warnings = [
+            TrafficWarning("still-out", f"Group {shown(each)} was rolled back, so it does not get its earlier weight.")
+            for each in dict.fromkeys(key.name for key in left_out)
+        ]
+        warnings += _check_staged(planner, name, weights, is_urgent=True)
+
+        edits = await self.weight_edits(service_id, name, weights)
+        edits += rollbacks.end(key for key in rollbacks.pulled_out if key.name.strip() in returning)
+        # A group that the last change has resumed is rolled back again.
+        resumed = {key.name for key in history.resumed() if planner.current[key]} - {key.name for key in weights}
+        edits += rollbacks.begin(key for key in planner.current if key.name in resumed)
+        return _Plan(keeping_out(edits, planner, weights), warnings)
 
     async def delete(self, call: CallContext, service_id: str, name: str, intent: Intent) -> RuleEffect:
         """Delete a rule, so that callers treat all instances alike. Groups that were rolled back stay out."""
 
-        async def attempt(expected: RoutesAre) -> RuleEffect:
-            if self._traffic.is_retry(call, intent):
-                rule = self._find(service_id, name, deleted=True) or _forgotten_rule(service_id, name)
-            else:
-                rule = await self._require(call, service_id, name)
-            return await self._change(
-                call, service_id, name, _Plan([DeleteRule(rule.service_id, rule.name)]), intent, expected
-            )
+        async def plan() -> _Plan:
+            rule = await self._require(call, service_id, name)
+            planner = await self._planner(call, service_id, name, rule)
+            return _Plan(keeping_out([DeleteRule(rule.service_id, rule.name)], planner, {}))
 
-        return await self._on_current_rules(call, service_id, intent, attempt)
+        return await self._on_current_rules(call, service_id, name, intent, plan)
 
     async def _on_current_rules(
-        self, call: CallContext, service_id: str, intent: Intent, attempt: Callable[[RoutesAre], Awaitable[RuleEffect]]
+        self, call: CallContext, service_id: str, name: str, intent: Intent, plan: Callable[[], Awaitable[_Plan]]
     ) -> RuleEffect:
-        """Run a change, and plan it again if another request changes the routes of its service first.
+        """Plan and make a change, and plan it again if another request changes the routes of its service first.
 
         Otherwise two concurrent changes would be merged: each sets to 0 only the groups that it knows.
         """
+
+        async def attempt() -> RuleEffect:
+            expected = self._traffic.routes_now(canonical(service_id))
+            # A retry is not planned, because the effect of its first attempt may be a reason to refuse it.
+            planned = _Plan([]) if self._traffic.is_retry(call, intent) else await plan()
+            return await self._change(call, service_id, name, planned, intent, expected)
+
         self._traffic.authorize(call, service_id)
         await self._traffic.prepare(call, intent)
-        return await update(self._node, call, lambda: attempt(self._traffic.routes_now(canonical(service_id))))
+        return await update(self._node, call, attempt)
 
     async def weight_edits(
         self, service_id: str, name: str, weights: Weights, *, stage: bool = False, planned: Iterable[GroupKey] = ()
     ) -> list[Edit]:
         """The edits after which a rule has exactly these weights. Its other groups get 0, or are unlinked.
 
-        ``planned``: groups that get instances in the same write.
+        They begin and end no pull-out. ``planned``: groups that get instances in the same write.
         """
         rule = self._find(service_id, name, deleted=True)
         if rule is None:
@@ -239,20 +329,6 @@ class RuleService:
         yield from (PutLink(name, key, weight) for key, weight in weights.items())
         if not stage:
             yield from (ReleaseLink(name, key) for key in weights)
-            yield from self._end_rollbacks(key for key, weight in weights.items() if weight)
-
-    def _end_rollbacks(self, groups: Iterable[GroupKey]) -> Iterator[Edit]:
-        """The edits that end the rollback pull-outs of ``groups``, which get a weight again and so need traffic."""
-        return (End(key.target, ROLLBACK) for key in groups if self._is_rolled_back(key))
-
-    def rolled_back(self, service_id: str) -> set[str]:
-        """The canonical names of the groups of a canonical ``service_id`` that a rollback keeps out in any zone."""
-        keys = (group.key.canonical for group in self._node.registry.management.routing.groups.of_service(service_id))
-        return {key.name for key in keys if self._is_rolled_back(key)}
-
-    def _is_rolled_back(self, key: GroupKey) -> bool:
-        row = self._node.registry.management.operations.get(key.target)
-        return row is not None and any(each.name == ROLLBACK for each in row.operations)
 
     async def _change(
         self, call: CallContext, service_id: str, name: str, plan: _Plan, intent: Intent, expected: RoutesAre
@@ -267,7 +343,7 @@ class RuleService:
             new = _copy_of(self._node.registry.management.routing, key)
             after = await self._instances(service_id, self._simulate(edits, new))
         else:
-            if edits:
+            if edits or self._traffic.is_retry(call, intent):  # a retry waits for the first attempt's pull-outs
                 await self._traffic.apply(call, edits, intent.by, intent.request, [expected])
             new = _copy_of(self._node.registry.management.routing, key)
             after = await self._instances(service_id, may_refuse=False)
@@ -309,11 +385,10 @@ class RuleService:
         )
 
     async def _planner(self, call: CallContext, service_id: str, name: str, rule: RouteRule | None) -> Planner:
-        """Create a planner that counts rolled-back groups as in traffic, because a new weight ends their pull-out."""
-        ended: Iterable[Edit] = ()
-        if rule is not None:
-            ended = self._end_rollbacks(link.group for link in rule.links)
-        planner = Planner(service_id, self._region_id, name, rule)
+        """Create a planner that counts rolled-back groups as in traffic, because naming one ends its pull-out."""
+        rollbacks = Rollbacks(self._node.registry.management, service_id)
+        planner = Planner(service_id, self._region_id, name, rule, rollbacks)
+        ended = rollbacks.end(rollbacks.pulled_out)
         instances = await self._instances(service_id, self._simulate(ended, Routing(OperationLog(), {})))
         await planner.count(instances)
         if not planner.registered and rule is None:
@@ -353,6 +428,25 @@ class RuleService:
         else:
             similar = ""
         raise Rejected(f"rule: {shown(service_id)} has no route rule named {shown(name)}.{similar}")
+
+
+def _check_staged(planner: Planner, name: str, weights: Weights, *, is_urgent: bool) -> list[TrafficWarning]:
+    """Raise ``Rejected`` if ``weights`` would discard staged weights. An urgent change only reports that."""
+    if not planner.discards_staged(weights):
+        return []
+    if not is_urgent:
+        raise Rejected(f"The rule {shown(name)} {STAGED_WEIGHTS}.")
+    return [TrafficWarning("replaced", "This discards the staged weights of the rule.")]
+
+
+def keeping_out(edits: list[Edit], planner: Planner, weights: Weights) -> list[Edit]:
+    """Add the pull-outs for the new zones of those rolled-back groups to which ``weights`` gives nothing.
+
+    The weight 0 is not enough: callers may ignore the rule, and use such groups if no other has an instance.
+    """
+    weighted = {key.name.strip() for key in nonzero(weights)}
+    others = (key for key in planner.registered if key.name.strip() not in weighted)
+    return edits + planner.rollbacks.extend(others, ITEMS_MAX - len(edits))
 
 
 def _forgotten_rule(service_id: str, name: str) -> RouteRule:

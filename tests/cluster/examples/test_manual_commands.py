@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import httpx
 import pytest
 
 from artemis.api.cli import tools
@@ -23,10 +24,11 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 EXAMPLE = re.compile(r"^    \$ artemis (.*)\n((?:    [^$\n].*\n)*)", re.MULTILINE)
 PICKS = 10_000
 CANARY_PERCENT = {"version 2": 10, "no errors": 25, "after lunch": 25, "approved": 50, "error rate": 0}
-"""What callers must get after each command of the page that has this reason."""
+CANARY_PERCENT |= {"version 3": 10, "a day without errors": 100}
+"""What callers must get of the new version after each command of the page that has this reason."""
 
 
-def test_a_canary_goes_from_creation_to_rollback(cluster: Cluster, capsys, monkeypatch) -> None:
+def test_a_canary_goes_from_creation_to_rollback_and_promotion(cluster: Cluster, capsys, monkeypatch) -> None:
     page, url = (ROOT / "docs/canary.md").read_text("utf-8"), next(iter(cluster.addresses.values())).url
     monkeypatch.setenv("ARTEMIS_SERVERS", url.removeprefix("http://"))
 
@@ -48,13 +50,17 @@ def test_a_canary_goes_from_creation_to_rollback(cluster: Cluster, capsys, monke
 
             def percent() -> float:
                 picks = [orders.pick() for _ in range(PICKS if orders.instances else 0)]
-                return 100 * sum(each.group_id == "next" for each in picks) / PICKS
+                return 100 * sum(each.group_id != "v1" for each in picks) / PICKS
 
             until(lambda expected=expected: percent() == expected)
             if reason == "version 2":
                 exec(page.partition("```python\n")[2].partition("```")[0].replace("http://127.0.0.1:8081", url), {})
                 assert 40 < int(capsys.readouterr().out) < 180
-        assert [each.instance_id for each in client.lookup("orders").instances] == ["orders-1"]
+            if reason == "error rate":
+                assert [each.instance_id for each in client.lookup("orders").instances] == ["orders-1"]
+    (recipe,) = re.findall(r"'http://127.0.0.1:8081(/api/discovery/.*)'", (ROOT / "docs/clients.md").read_text("utf-8"))
+    found = httpx.get(url + recipe, trust_env=False).json()["service"]["instances"]
+    assert [each["instance_id"] for each in found] == ["orders-3"]
     assert checked == list(CANARY_PERCENT)
 
 

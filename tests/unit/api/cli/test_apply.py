@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 
 from artemis import ownership, snapshot
+from artemis.api.protocols.admin import apply as apply_route
+from artemis.api.protocols.common.bodies import decode_body
 from artemis.api.service.declarative import export, service
 from artemis.catalog.commands import Quota, SetQuota
 from artemis.keys.model import PutKey, WriteKeys
@@ -152,6 +154,50 @@ def test_an_apply_changes_the_other_groups_of_a_rule_after_a_rollback(site):
     write(TEAM, rules=[rule(stable=60, old=20, next=20)])
     site.run("apply -f team")
     assert site.shares("db") == {"stable": 75, "old": 25, "next": 0}
+
+
+def test_an_apply_gives_no_share_to_a_group_that_another_rule_has_rolled_back(site):
+    write(TEAM, instances=ALL_KINDS["instances"], rules=[rule(name="colors", stable=90, next=10)])
+    site.run("apply -f team")
+    site.post("rules/rollback", service_id="db", rule="canary", group_id="next", **ANN)
+    register(site, instance("db-3", group_id="next", zone_id="b"))
+    assert "'next' was rolled back" in site.run("apply -f team")
+    assert list(site.lookup("db")) == ["db-1"]
+
+
+def test_a_prune_keeps_a_rolled_back_group_out_of_its_new_zone(site):
+    roll_back_next(site, stable=90, next=10)
+    write(TEAM, instances=ALL_KINDS["instances"], rules=[rule(stable=80, next=0)])
+    site.run("apply -f team --adopt")
+    register(site, instance("db-3", group_id="next", zone_id="b"))
+    write(TEAM, instances=ALL_KINDS["instances"])
+    assert "1 deleted" in site.run("apply -f team --set team --prune --yes")
+    assert list(site.lookup("db")) == ["db-1"]
+
+
+@pytest.mark.parametrize(("percent", "option"), [(20, "--force"), (0, "")])
+def test_an_apply_discards_staged_weights_only_with_force_or_for_a_drain(site, percent, option):
+    write(TEAM, instances=ALL_KINDS["instances"], rules=[rule(stable=90, next=10)])
+    site.run("apply -f team")
+    site.post(
+        "rules/set", service_id="db", rule="canary", canary={"group_id": "next", "percent": 50}, stage=True, **ANN
+    )
+    assert "staged" not in site.run("apply -f team")
+    write(TEAM, instances=ALL_KINDS["instances"], rules=[rule(stable=80, next=20)])
+    assert "has staged weights" in site.refused("apply -f team")
+    write(TEAM, instances=ALL_KINDS["instances"], rules=[rule(stable=100 - percent, next=percent)])
+    assert "discards the staged weights" in site.run(f"apply -f team {option}")
+    assert site.shares("db") == {"stable": 100 - percent, "next": percent}
+
+
+def test_an_apply_with_force_works_with_a_node_that_refuses_that_field(site, monkeypatch):
+    def decode_as_0_9_0(content, shape):
+        return decode_body(content.replace(b'"force"', b'"unknown"'), shape)
+
+    monkeypatch.setattr(apply_route, "decode_body", decode_as_0_9_0)
+    write(TEAM, instances=[instance()])
+    site.run("apply -f team --force")
+    assert list(site.lookup("db")) == ["db-1"]
 
 
 def test_a_rollback_outlasts_the_deletion_of_its_rule_and_an_apply(site):

@@ -134,6 +134,16 @@ def test_a_typo_is_a_warning_unless_strict(artemis, line, hint) -> None:
     assert (lenient.code, f"Did you mean {hint}?\n" in lenient.err) == (0, True)
 
 
+@pytest.mark.parametrize("line", ["canary set shop b 20", "rule set shop canary a=4 b=1", "canary promote shop b"])
+def test_discarding_staged_weights_takes_force(artemis, client, line) -> None:
+    client.register_all(Instance(service_id="shop", instance_id=name, url="http://a/", group_id=name) for name in "ab")
+    for setup in ("canary promote shop a", "canary set shop b 50 --stage"):
+        assert artemis(f"{setup} --reason x").code == 0
+    refused = artemis(f"{line} --reason x")
+    assert (refused.code, refused.out, "--force" in refused.err) == (2, "", True)
+    assert "b 0% -> " in artemis(f"{line} --reason x --force").out
+
+
 def test_callers_get_the_shares_that_the_rule_commands_report(artemis, client) -> None:
     client.register_all(
         Instance(service_id="shop", instance_id=name, url="http://a/", group_id=name, status=status)

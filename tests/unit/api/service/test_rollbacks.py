@@ -1,0 +1,374 @@
+"""A group that was rolled back returns only on request, and no change discards staged weights unasked."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+from itertools import permutations, product
+
+import pytest
+
+from artemis.management.edits import DeleteRule, Manage, PutRule, SetRetention
+from artemis.management.model import Author, LogBounds
+from tests.support.operating import ANN, Lab, member, succeeded
+
+
+class Orders:
+    """The service ``orders``. Each letter of ``zones`` is one instance of a group."""
+
+    def __init__(self, rule="canary", **zones_by_group):
+        self.lab, self.rule = Lab(), rule
+        self.instances = {}
+        for group, zones in zones_by_group.items():
+            self.start(group, zones)
+
+    def start(self, group, zones):
+        started = [member(f"{group}-{zone}", group_id=group, zone_id=zone) for zone in zones]
+        self.instances.setdefault(group, []).extend(started)
+        self.lab.register(*started)
+
+    def stop(self, group):
+        keys = [
+            {name: each[name] for name in ("region_id", "service_id", "instance_id")}
+            for each in self.instances.pop(group)
+        ]
+        succeeded(self.lab.api.post("/api/registry/unregister", {"instance_keys": keys}))
+
+    def _request(self, step):
+        """Parse a step such as ``set v2 10 stage``, ``weigh v1=9 v2@a=1`` or ``undo rule:colors``."""
+        verb, *words = step.split()
+        body = {"service_id": "orders", "rule": self.rule}
+        while words and (words[-1] in ("stage", "force") or ":" in words[-1]):
+            name, _, value = words.pop().partition(":")
+            body[name] = value or True
+        if verb == "set":
+            body["canary"] = {"group_id": words[0], "percent": float(words[1])}
+        elif verb == "weigh":
+            pairs = [(*word.split("=")[0].partition("@"), word.split("=")[1]) for word in words]
+            body["groups"] = [
+                {"group_id": name, "zone_id": zone or None, "weight": int(weight)} for name, _, zone, weight in pairs
+            ]
+        elif words:
+            body["group_id"] = words[0]
+        paths = {"weigh": "rules/set", "undo": "rules/rollback", "release": "release"}
+        return paths.get(verb, f"rules/{verb}"), body
+
+    def do(self, *steps):
+        for step in steps:
+            path, body = self._request(step)
+            effect = self.lab.change(path, **body)
+        return effect
+
+    def refusal(self, step):
+        """The message with which a step and its dry run are refused."""
+        path, body = self._request(step)
+        message = self.lab.refusal(path, **body)
+        assert message in self.lab.api.post(f"/api/{path}", {**body, **ANN, "dry_run": True}).text
+        return message
+
+    def commit(self, command):
+        asyncio.run(self.lab.cluster["n1"].propose(command, timeout_ms=1_000))
+
+    def shares(self):
+        (rule,) = [each for each in self.lab.get("traffic")["rules"] if each["name"] == self.rule]
+        shares = Counter()
+        for each in rule["groups"]:
+            shares[each["group_id"].lower()] += 100 * each["effective_share"]
+        return pytest.approx(dict(+shares), abs=0.1)
+
+    def out(self):
+        return {f"{each['group_id']}@{each['zone_id']}".lower() for each in self.lab.get("traffic")["out"]}
+
+    def listed(self):
+        """The groups that a caller gets that ignores rules."""
+        return {each["group_id"].lower() for each in self.lab.service()["instances"]}
+
+
+RULES = pytest.mark.parametrize("rule", ["canary", "colors"])
+
+# Earlier weights
+
+
+@RULES
+@pytest.mark.parametrize("deletion", [None, "command", "java"])
+def test_a_rule_rollback_never_restores_the_weights_of_a_deleted_rule(rule, deletion) -> None:
+    orders = Orders(rule, stable="ab", next="ab")
+    orders.do("set next 10", "set next 100")
+    if deletion == "command":
+        orders.do("delete")
+    elif deletion == "java":
+        orders.commit(Manage((DeleteRule("orders", rule),), Author("bob", "token", "tidy")))
+    orders.do("set next 20")
+    if deletion is None:
+        orders.do("undo")
+        assert orders.shares() == {"next": 100}
+        return
+    option = "" if rule == "canary" else " --rule colors"
+    assert orders.refusal("undo").endswith(f"artemis canary rollback orders GROUP{option}")
+    orders.do("set next 30", "undo")
+    assert orders.shares() == {"stable": 80, "next": 20}
+
+
+def test_the_weights_of_a_rule_that_java_restores_are_its_first() -> None:
+    orders, java = Orders(v1="a", v2="a"), Author("bob", "token", "edit")
+    orders.do("set v2 100", "set v2 10", "delete")
+    orders.commit(Manage((PutRule("orders", "canary", None, "active", "weighted-round-robin"),), java))
+    assert "no earlier weights" in orders.refusal("undo")
+    orders.do("set v2 30", "undo")
+    assert orders.shares() == {"v1": 90, "v2": 10}
+
+
+@pytest.mark.parametrize("staged", [False, True])
+def test_a_trimmed_log_gives_the_whole_earlier_weights_or_none(staged) -> None:
+    restored = []
+    for rows in range(1, 16):
+        orders = Orders(v1="a", v2="a", v3="a")
+        orders.do("weigh v1=50 v2=25 v3=25")
+        for weights in ("v1=50 v2=40 v3=10", "v1=50 v2=10 v3=40"):
+            orders.do(*([f"weigh {weights} stage", "release"] if staged else [f"weigh {weights}"]))
+        orders.commit(SetRetention(LogBounds(rows=rows)))
+        response = orders.lab.api.post("/api/rules/rollback", {"service_id": "orders", "rule": "canary", **ANN})
+        if "no earlier weights" not in response.text:
+            assert orders.shares() == {"v1": 50, "v2": 40, "v3": 10}, rows
+            restored.append(rows)
+    assert restored == list(range(11 if staged else 12, 16))
+
+
+# Groups that were rolled back
+
+
+@RULES
+@pytest.mark.parametrize("step", ["rollback v3", "set v3 0", "set V3 40"])
+@pytest.mark.parametrize("since", ["nothing", "new zone", "one zone back", "rule deleted", "log trimmed"])
+def test_the_rest_never_goes_to_a_group_that_was_rolled_back(rule, step, since) -> None:
+    orders = Orders(rule, v1="ab", V2="ab")
+    orders.do("set v2 10", "rollback v2")
+    if since == "new zone":
+        orders.start("v2", "c")
+    elif since == "one zone back":
+        orders.lab.change("bring-back", group={"service_id": "orders", "zone_id": "a", "group_id": "v2"})
+    elif since == "rule deleted":
+        orders.do("delete")
+    elif since == "log trimmed":
+        orders.commit(SetRetention(LogBounds(rows=1)))
+    orders.start("v3", "ab")
+    orders.do("set v3 100", step)
+    assert orders.shares() == ({"v1": 60, "v3": 40} if "40" in step else {"v1": 100})
+    zones = {"new zone": "abc", "one zone back": "b"}.get(since, "ab")
+    assert {each for each in orders.out() if "v2" in each} == {f"v2@{zone}" for zone in zones}
+
+
+def test_the_rest_goes_to_a_group_that_only_has_no_share_or_was_brought_back() -> None:
+    orders = Orders(v1="a", v2="a", v3="a", v4="a")
+    orders.do("weigh v1=8 v2=1 v3=1", "set v2 0", "rollback v3")
+    orders.lab.change("bring-back", group={"service_id": "orders", "zone_id": "a", "group_id": "v3"})
+    orders.do("set v4 100", "set v4 25")
+    assert orders.shares() == {"v1": 25, "v2": 25, "v3": 25, "v4": 25}
+
+
+@pytest.mark.parametrize("step", ["rollback v3", "set v3 50", "set v3 50 stage"])
+def test_a_change_is_refused_if_only_rolled_back_groups_could_take_the_rest(step) -> None:
+    orders = Orders(v1="a", v2="a", v3="a")
+    orders.do("set v2 10", "rollback v2", "promote v3")
+    orders.stop("v1")
+    assert orders.refusal(step).endswith("run: artemis canary set orders v2 100")
+    orders.do("set v2 100", "rollback v3")
+    assert (orders.shares(), orders.listed()) == ({"v2": 100}, {"v2"})
+
+
+@pytest.mark.parametrize("steps", [["set V2 10"], ["weigh v1=9 v2=1"], ["set v2 10 stage", "release"], ["undo"]])
+def test_a_group_returns_in_all_its_zones_on_request(steps) -> None:
+    orders = Orders(v1="ab", v2="ab")
+    orders.do("set v2 10", "rollback v2", "rollback v2", *steps)
+    assert (orders.shares(), orders.out()) == ({"v1": 90, "v2": 10}, set())
+    orders.do("undo")
+    assert (orders.shares(), orders.out()) == ({"v1": 100}, {"v2@a", "v2@b"})
+
+
+def test_a_named_group_leaves_no_pull_out_in_a_zone_that_its_rule_has_lost() -> None:
+    orders = Orders(v1="a", v2="ab")
+    orders.do("set v2 10", "rollback v2", "delete")
+    orders.stop("v2")
+    orders.start("v2", "a")
+    orders.do("set v2 10")
+    assert orders.out() == set()
+
+
+@RULES
+def test_a_group_that_is_resumed_in_one_zone_stays_out_of_the_others(rule) -> None:
+    orders = Orders(rule, v1="ab", v2="ab")
+    orders.do("set v2 10", "rollback v2", "weigh v1=9 v2@a=1", "set v1 50")
+    assert (orders.shares(), orders.out()) == ({"v1": 50, "v2": 50}, {"v2@b"})
+
+
+def test_another_rule_does_not_end_a_rollback_in_passing() -> None:
+    orders = Orders("colors", v1="a", v2="a", v3="a")
+    orders.do("weigh v1=2 v2=1 v3=1", "weigh v1=1 v2=2 v3=1 stage", "rollback v2 rule:canary")
+    assert "'v2', which was rolled back" in orders.refusal("release")
+    orders.do("set v3 50 force")
+    assert (orders.shares(), orders.out()) == ({"v1": 50, "v3": 50}, {"v2@a"})
+    effect = orders.do("undo")
+    assert (orders.shares(), orders.out()) == ({"v1": 66.7, "v3": 33.3}, {"v2@a"})
+    assert [each["code"] for each in effect["warnings"]] == ["still-out"]
+
+
+def test_undoing_another_change_leaves_a_rolled_back_group_out() -> None:
+    orders = Orders(v1="a", v2="a")
+    orders.do("set v2 10")
+    orders.start("v3", "a")
+    orders.do("set v3 100", "rollback v2", "undo")
+    assert (orders.shares(), orders.out()) == ({"v1": 100}, {"v2@a"})
+    orders.do("promote v3", "rollback v1")
+    assert "artemis canary set orders v1 100" in orders.refusal("undo")
+
+
+def test_deleting_the_rule_keeps_a_rolled_back_group_out_of_its_new_zone() -> None:
+    orders = Orders(v1="a", v2="a")
+    orders.do("set v2 10", "rollback v2")
+    orders.start("v2", "b")
+    orders.do("delete")
+    assert orders.listed() == {"v1"}
+
+
+def test_a_group_can_be_rolled_back_without_the_canary_rule_but_not_through_a_mistyped_one() -> None:
+    orders = Orders(v1="a", v2="a")
+    assert "no route rule named 'canry'" in orders.refusal("rollback v2 rule:canry")
+    orders.do("rollback v2")
+    assert (orders.shares(), orders.listed()) == ({"v1": 100}, {"v1"})
+
+
+def test_the_retry_of_a_change_is_not_refused_for_what_has_happened_since() -> None:
+    orders = Orders(v1="a", v2="a")
+    body = {"service_id": "orders", "rule": "canary", "canary": {"group_id": "v2", "percent": 10}, **ANN}
+    succeeded(orders.lab.api.post("/api/rules/set", body, x_artemis_request_id="first"))
+    orders.do("set v2 50 stage")
+    succeeded(orders.lab.api.post("/api/rules/set", body, x_artemis_request_id="first"))
+    orders.do("release")
+    assert orders.shares() == {"v1": 50, "v2": 50}
+
+
+# Staged weights
+
+
+def with_staged_weights():
+    orders = Orders(v1="ab", v2="ab")
+    orders.do("set v2 5", "set v2 10", "set v2 50 stage")
+    return orders
+
+
+@pytest.mark.parametrize("step", ["set v2 20", "set v2 10", "set v2 0 stage", "weigh v1=1 v2=3 v3=0", "promote v2"])
+def test_discarding_staged_weights_takes_force(step) -> None:
+    orders = with_staged_weights()
+    assert orders.refusal(step).endswith("Release them first, or discard them with --force.")
+    orders.do(f"{step} force", "release")
+    assert orders.shares() != {"v1": 50, "v2": 50}
+
+
+@pytest.mark.parametrize("step", ["rollback v2", "undo", "set v2 0", "weigh v1=1 V2=0"])
+def test_staged_weights_do_not_block_a_rollback_or_a_share_of_0(step) -> None:
+    orders = with_staged_weights()
+    assert [each["code"] for each in orders.do(step)["warnings"]] == ["replaced"]
+    assert [each["code"] for each in orders.do("release")["warnings"]] == ["unchanged"]
+
+
+@pytest.mark.parametrize("step", ["set v2 50", "set v2 50 stage"])
+def test_repeating_the_staged_weights_discards_nothing(step) -> None:
+    orders = with_staged_weights()
+    assert orders.do(step)["warnings"] == []
+
+
+# Promotion
+
+
+@RULES
+def test_a_promotion_keeps_the_rule_and_ends_only_the_rollbacks_of_groups_without_instances(rule) -> None:
+    orders = Orders(rule, v1="ab", v2="ab", v3="ab", v4="ab")
+    orders.do("set v4 10", "rollback v2", "rollback v3")
+    orders.lab.change("pull-out", group={"service_id": "orders", "zone_id": "a", "group_id": "v2"})
+    for group in ("v2", "v3"):
+        orders.stop(group)
+    orders.start("v3", "b")
+    orders.do("promote V4")
+    assert (orders.shares(), orders.out()) == ({"v4": 100}, {"v2@a", "v3@a", "v3@b"})
+    orders.start("v2", "b")
+    assert (orders.shares(), orders.listed()) == ({"v4": 100}, {"v1", "v2", "v4"})
+
+
+def test_a_promotion_of_a_group_without_an_available_instance_takes_force() -> None:
+    orders = Orders(stable="a", next="a")
+    assert orders.refusal("promote nxet").endswith("Did you mean 'next'? To promote it anyway, use --force.")
+    orders.lab.change("pull-out", instance={"service_id": "orders", "instance_id": "next-a"})
+    assert "has no available instance" in orders.refusal("promote next")
+    assert [each["code"] for each in orders.do("promote next force")["warnings"]] == ["empty-group", "empty-group"]
+
+
+# Three releases
+
+
+class Model:
+    """The percentage of each group by the manual. All groups have the same number of instances."""
+
+    def __init__(self):
+        self.running = {"v0"}
+        self.shares = {"v0": 100}
+        self.rolled_back = set()
+
+    def step(self, verb, group, percent=None):
+        """Make a change, or return False if it must be refused."""
+        percent = {"rollback": 0, "promote": 100}.get(verb, percent)
+        others = {name: share for name, share in self.shares.items() if name != group}
+        others = others or dict.fromkeys(self.running - self.rolled_back - {group}, 1)
+        if not others and percent < 100:
+            return False
+        rest = {name: (100 - percent) * share / sum(others.values()) for name, share in others.items()}
+        self.shares = {name: share for name, share in (rest | {group: percent}).items() if share}
+        if verb == "rollback":
+            self.rolled_back.add(group)
+        elif percent:
+            self.rolled_back.discard(group)
+        if verb == "promote":
+            self.rolled_back &= self.running
+        return True
+
+
+def check_releases(orders_of_steps, percent, stops, rule="canary"):
+    """Run the releases v1 to v3. ``stops`` selects the groups without a share that stop after each."""
+    orders, model = Orders(rule, v0="ab"), Model()
+    orders.do("promote v0")
+    for number, verbs in enumerate(orders_of_steps, 1):
+        orders.start(group := f"v{number}", "ab")
+        model.running.add(group)
+        for verb in verbs:
+            step = f"set {group} {percent}" if verb == "set" else f"{verb} {group}"
+            if model.step(verb, group, percent):
+                orders.do(step)
+            else:
+                assert "to take the rest" in orders.refusal(step)
+            assert orders.shares() == model.shares, (orders_of_steps, step)
+            assert orders.out() == {f"{name}@{zone}" for name in model.rolled_back for zone in "ab"}
+            assert orders.listed() == model.running - model.rolled_back
+        idle = model.running - model.shares.keys()
+        for name in {"none": set(), "old": idle - model.rolled_back, "all": idle}[stops[number - 1]]:
+            orders.stop(name)
+            model.running.remove(name)
+
+
+STEP_ORDERS = list(permutations(("set", "rollback", "promote")))
+STOPS = ("none", "old", "all")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", STEP_ORDERS, ids="-".join)
+def test_three_releases_in_every_order_follow_the_model(first) -> None:
+    chance = random.Random(STEP_ORDERS.index(first))
+    for later in product(STEP_ORDERS, repeat=2):
+        check_releases([first, *later], 10, chance.choices(STOPS, k=3))
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_three_releases_with_repeated_and_omitted_steps_follow_the_model(seed) -> None:
+    chance = random.Random(seed)
+    for rule in ("canary", "colors"):
+        steps = [chance.choices(STEP_ORDERS[0], k=chance.randint(1, 4)) for _ in range(3)]
+        check_releases(steps, chance.choice([0, 10, 100]), chance.choices(STOPS, k=3), rule)
