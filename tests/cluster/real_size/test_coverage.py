@@ -16,7 +16,7 @@ NEW_CLUSTERS = {"snapshot restore", "recover"}
 """These have a test of their own."""
 INDEPENDENT_OF_SIZE = {
     "run, register, unregister, wait, dismiss, checks run, pull-out, release": "names what it changes or waits for",
-    "canary set, canary rollback, rule set, rule rollback, rule delete": "changes one rule",
+    "canary set, canary promote, canary rollback, rule set, rule rollback, rule delete": "changes one rule",
     "lock, primary enable, primary disable, primary move, kv get, kv put": "uses one lock, election or key",
     "member add, member promote, member remove, member replace, member move, leader move": "changes one member",
     "token create, token update, token rotate, token delete, issuer add, issuer remove, whoami": "uses one credential",
