@@ -41,9 +41,8 @@ NODES = ("n1", "n2", "n3")
 @click.option("--runs", type=click.IntRange(1, 50), default=5, show_default=True, help="Samples of each system.")
 @click.option("--seconds", type=click.IntRange(1, 600), default=2, show_default=True, help="Of each sample.")
 @click.option("--size", type=click.IntRange(10), default=1_000, show_default=True, help="Instances, in services of 10.")
-@click.option("--resolve-hosts", is_flag=True, help="Set dns_resolve_hosts. All instances have IP addresses.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of the table.")
-def main(*, runs: int, seconds: int, size: int, resolve_hosts: bool, as_json: bool) -> None:
+def main(*, runs: int, seconds: int, size: int, as_json: bool) -> None:
     """Compare the CPU time of DNS queries with that of the real Consul."""
     if size % INSTANCES_PER_SERVICE:
         raise click.BadParameter(f"must be a multiple of {INSTANCES_PER_SERVICE}", param_hint="--size")
@@ -51,18 +50,18 @@ def main(*, runs: int, seconds: int, size: int, resolve_hosts: bool, as_json: bo
         raise click.ClickException("consul is not installed")
     about = machine(RESULTS, "UDP from one Python thread, at the leader")
     try:
-        rows = list(measure(size, runs, seconds, resolve_hosts=resolve_hosts))
+        rows = list(measure(size, runs, seconds))
     except (BenchmarkError, ClusterError, WaitTimeout, TimeoutError) as exc:
         raise click.ClickException(str(exc)) from exc
     report = CostReport(about=about, baseline=f"Consul {version}", size=size, connections=IN_FLIGHT, rows=rows)
     print(as_text(report) if as_json else report.table())
 
 
-def measure(size: int, runs: int, seconds: int, *, resolve_hosts: bool) -> Iterator[CostRow]:
+def measure(size: int, runs: int, seconds: int) -> Iterator[CostRow]:
     """Start and fill both clusters, and compare them on each kind of query."""
     with scratch("dns-queries") as directory:
         our_ports, their_ports = (dict(zip(NODES, free_ports(3), strict=True)) for _ in range(2))
-        flags = ["--consul", "--dns-domain=consul", *(["--dns-resolve-hosts"] if resolve_hosts else [])]
+        flags = ["--consul", "--dns-domain=consul"]
         artemis = Artemis(directory / "artemis", size, flags=flags)
         for node, port in our_ports.items():
             artemis.nodes[node].command += (f"--dns-listen={HOST}:{port}",)

@@ -358,7 +358,7 @@ class DnsSettings(Struct, frozen=True, kw_only=True, rename="dns_{}".format):
         bool,
         "Resolve the host names of instances with the system's resolver, and serve their addresses in DNS. Without"
         " it, HAProxy, nginx, CoreDNS and dnsmasq cannot use instances that have only a host name.",
-    ] = False
+    ] = True
 
 
 class Config(Struct, frozen=True, kw_only=True):

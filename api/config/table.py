@@ -44,7 +44,7 @@ GROUPS = {
 COMMON = {
     "Starting a cluster": ("node_id", "peers", "listen", "raft_listen", "advertise", "data_dir", "secret_file"),
     "Features": (
-        *("check_networks", "dns_listen", "dns_allowed", "dns_resolve_hosts", "xds_listen"),
+        *("check_networks", "dns_listen", "dns_allowed", "xds_listen"),
         *("consul", "consul_trusted_proxies", "region"),
     ),
     "Security": (

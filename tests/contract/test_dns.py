@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import struct
 import subprocess
+import time
 from subprocess import Popen
 from typing import Any
 
@@ -15,6 +17,7 @@ import dns.exception
 import dns.flags
 import dns.message
 import dns.opcode
+import dns.query
 import dns.rcode
 import dns.rdatatype
 import dns.rrset
@@ -28,7 +31,7 @@ from artemis.api.protocols.dns.access import ClientPolicy
 from artemis.api.protocols.dns.messages import QueryBatch
 from artemis.api.protocols.dns.node_client import NodeClient
 from artemis.api.protocols.dns.process import DnsProcess
-from artemis.api.protocols.dns.wire import HEADER_BYTES, header_only, truncated_response
+from artemis.api.protocols.dns.wire import HEADER_BYTES, empty_response
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.management.edits import Begin, Manage
 from artemis.management.model import Author, Target
@@ -192,8 +195,64 @@ def test_a_rejection_has_an_opt_record_if_the_query_has_one(reason: str, monkeyp
                     query.answer.append(dns.rrset.from_text(name, 0, "IN", "SOA", "ns.artemis. a.artemis. 1 2 3 4 5"))
                 response = await send(query, HOST, timeout=5, port=server.port)
                 assert dns.rcode.to_text(response.rcode()) == rcode
+                assert response.question == query.question
                 assert bool(response.flags & dns.flags.TC) == (reason == "rate limit")
                 assert (response.edns, response.ednsflags, response.options) == (query.edns, query.ednsflags, ())
+
+    asyncio.run(run())
+
+
+NAME = b"\6OrDeRs\7service\7artemis\0"
+A_IN = b"\0\1\0\1"
+
+
+def opt(options: bytes = b"", *, owner: bytes = b"\0", size: int | None = None) -> bytes:
+    return owner + struct.pack("!HHIH", dns.rdatatype.OPT, 1232, 0, len(options) if size is None else size) + options
+
+
+MALFORMED = {
+    # The numbers of questions and additional records, the sections, and whether question and OPT are returned.
+    "an option that is longer than its record": (1, 1, NAME + A_IN + opt(b"\0\x0a\0\x08abc"), True, True),
+    "half an option header": (1, 1, NAME + A_IN + opt(b"\0\x0a"), True, True),
+    "an OPT record that is longer than the message": (1, 1, NAME + A_IN + opt(size=9), True, True),
+    "an OPT record with a name": (1, 1, NAME + A_IN + opt(owner=b"\1a\0"), True, True),
+    "two OPT records": (1, 2, NAME + A_IN + opt() + opt(), True, True),
+    "a missing record": (1, 1, NAME + A_IN, True, False),
+    "trailing bytes": (1, 0, NAME + A_IN + b"junk", True, False),
+    "no question": (0, 1, opt(), False, True),
+    "two questions": (2, 1, 2 * (NAME + A_IN) + opt(), False, True),
+    "half a question": (1, 0, NAME + b"\0", False, False),
+    "a name that points to itself": (1, 1, b"\xc0\x0c" + A_IN + opt(), False, True),
+    "a name of 256 bytes": (1, 1, 126 * b"\1a" + b"\2aa\0" + A_IN + opt(), False, True),
+}
+
+
+@pytest.mark.parametrize("over_tcp", [False, True])
+def test_formerr_has_the_question_if_it_parses_and_opt_if_the_query_has_one(over_tcp: bool) -> None:
+    """RFC 6891, section 7. Without OPT, a client concludes that the server has no EDNS."""
+
+    def ask(port: int, questions: int, additional: int, sections: bytes) -> dns.message.Message:
+        wire = struct.pack("!6H", 7, 0, questions, 0, 0, additional) + sections
+        with socket.socket(type=socket.SOCK_STREAM if over_tcp else socket.SOCK_DGRAM) as client:
+            client.connect((HOST, port))
+            client.setblocking(False)
+            if over_tcp:
+                dns.query.send_tcp(client, wire)
+                return dns.query.receive_tcp(client, time.time() + 30)[0]
+            client.send(wire)
+            return dns.query.receive_udp(client, expiration=time.time() + 30)[0]
+
+    async def run() -> None:
+        node = LoopbackCluster()["n1"]
+        await register(node, instance("orders", "o1", "10.0.0.1"))
+        async with name_server(node) as server:
+            for case, (*malformed, has_question, has_opt) in MALFORMED.items():
+                # The cached response to a valid query must not be used for a malformed one.
+                valid = await asyncio.to_thread(ask, server.port, 1, 1, NAME + A_IN + opt(b"\0\x0a\0\x08abcdefgh"))
+                assert in_order(valid) == ["10.0.0.1"]
+                response = await asyncio.to_thread(ask, server.port, *malformed)
+                assert (response.id, response.rcode(), response.edns == 0) == (7, dns.rcode.FORMERR, has_opt), case
+                assert [each.name.to_wire() for each in response.question] == ([NAME] if has_question else []), case
 
     asyncio.run(run())
 
@@ -300,8 +359,12 @@ def test_no_rejection_is_longer_than_its_query(changes: list[tuple[int, int]], s
     for position, value in changes:
         changed[position] = value
     message = bytes(changed[:size])
-    assert len(header_only(message, dns.rcode.REFUSED)) <= size
-    assert len(truncated_response(message)) <= size
+    response = empty_response(message, dns.rcode.FORMERR)
+    assert len(response) <= size
+    # Whatever the query was, its response is well-formed. Other opcodes give the sections other rules.
+    parsed = dns.message.from_wire(response[:2] + b"\x80" + response[3:])
+    if message[4:6] == b"\0\1" and message.startswith(QUESTION[HEADER_BYTES:-11], HEADER_BYTES):
+        assert parsed.question == dns.message.from_wire(QUESTION).question
 
 
 def test_it_ends_with_its_node_which_may_start_again_at_once(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,6 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from artemis.api.config.settings import DnsSettings
 from artemis.api.protocols.dns import directory, host_lookup, host_names, system_resolver
 from artemis.api.protocols.dns.consul_names import ConsulNames
 from artemis.api.protocols.dns.resolver_config import read_resolver_config
@@ -26,6 +27,7 @@ from tests.support.name_server import instance, name_server, register
 
 pytestmark = pytest.mark.anyio
 
+DEFAULT = DnsSettings().resolve_hosts
 DB = "db.service.artemis."
 TEMPORARY_FAILURE = socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
 
@@ -100,7 +102,7 @@ def waits_briefly(resolver, monkeypatch):
 
 
 @contextlib.asynccontextmanager
-async def serving(*instances, resolve_hosts=True, **hosts_by_service):
+async def serving(*instances, resolve_hosts=DEFAULT, **hosts_by_service):
     node = LoopbackCluster()["n1"]
     await register(node, *instances)
     for service, hosts in hosts_by_service.items():
@@ -123,7 +125,7 @@ async def test_a_host_name_is_served_as_its_addresses(resolver):
     assert resolver.asked.keys() == {"pg.example"}
 
 
-async def test_without_the_setting_nothing_is_resolved(resolver):
+async def test_with_the_setting_off_nothing_is_resolved(resolver):
     async with serving(db=["pg.example"], mixed=["10.0.0.1", "pg.example"], resolve_hosts=False) as server:
         assert await server.records(DB) == ["pg.example."]
         assert await server.records(DB, "SRV") == ["1 1 80 pg.example."]

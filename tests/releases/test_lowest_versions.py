@@ -80,7 +80,7 @@ from artemis.client import Instance
 from artemis.client.testing import registry
 assert importlib.util.find_spec("isal") is None
 with registry() as memory, memory.client() as client:
-    client.register_all([Instance(service_id="orders", instance_id=str(n), url="http://a.test/") for n in range(50)])
+    client.register_all([Instance(service_id="orders", instance_id=str(n), url="http://10.0.0.1/") for n in range(50)])
     assert len(client.lookup("orders").instances) == 50
 """
     done = install_lowest(tmp_path, "testing").run("python", "-c", code)

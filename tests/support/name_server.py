@@ -83,7 +83,8 @@ async def name_server(
 
     Only ``test_a_new_process_takes_over`` starts a real DNS subprocess.
     """
-    sockets, settings = bound(), DnsSettings(**dns_settings)
+    # A test that resolves host names has to say so, and to replace the system's resolver.
+    sockets, settings = bound(), DnsSettings(**{"resolve_hosts": False, **dns_settings})
     process = DnsProcess(node, SkippedInstances(), sockets, settings, HttpSettings(region_id="lab"), filters, consul)
     near, far = socket.socketpair()
     setup = process.setup(far.detach())

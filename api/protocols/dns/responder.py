@@ -18,8 +18,8 @@ from artemis.api.protocols.dns.wire import (
     DnsQuestion,
     EncodedResponse,
     MalformedQuery,
+    empty_response,
     encode_response,
-    header_only,
     parse_query,
 )
 from artemis.api.protocols.dns.zone import Zone
@@ -80,7 +80,7 @@ class Responder:
             question = parse_query(message, over_tcp=over_tcp)
         except MalformedQuery as exc:
             self.counts[exc.rcode] += 1
-            return header_only(message, exc.rcode)
+            return empty_response(message, exc.rcode)
         response, name, expires_at = await self._build(question)
         cache_key = _cache_key(message, over_tcp)
         former = self._cache.get(cache_key)
@@ -119,8 +119,14 @@ def _cache_key(message: bytes, over_tcp: bool) -> bytes:
     """
     end = message.find(0, HEADER_BYTES) + 1 + TYPE_AND_CLASS_BYTES
     opt = message[end : end + OPT_BYTES]
-    if opt and int.from_bytes(opt[-2:], "big") != len(message) - end - OPT_BYTES:
+    offset = end + OPT_BYTES
+    if opt and int.from_bytes(opt[-2:], "big") != len(message) - offset:
         return b""
+    # Options that do not fill the record exactly are FORMERR. Each has a code, a length and a value.
+    while offset < len(message):
+        offset += 4 + int.from_bytes(message[offset + 2 : offset + 4], "big")
+        if offset > len(message):
+            return b""
     return message[2:HEADER_BYTES] + message[HEADER_BYTES:end].lower() + opt[:-2] + (b"tcp" if over_tcp else b"")
 
 

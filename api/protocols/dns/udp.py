@@ -13,7 +13,7 @@ from dns.rcode import Rcode
 
 from artemis.api.protocols.dns.access import ClientPolicy
 from artemis.api.protocols.dns.responder import Responder
-from artemis.api.protocols.dns.wire import QUESTION_BYTES_MAX, header_only, is_query, truncated_response
+from artemis.api.protocols.dns.wire import QUESTION_BYTES_MAX, empty_response, is_query
 
 READ_BATCH_SIZE = 64
 """Datagrams handled per event-loop iteration, so that TCP connections are not starved."""
@@ -58,10 +58,10 @@ class UdpServer:
                 self._ignored["unreadable"] += 1
             elif not self._policy.is_allowed(peer[0]):
                 self._ignored["not-allowed"] += 1
-                self._send(header_only(message, Rcode.REFUSED), ancillary, peer)
+                self._send(empty_response(message, Rcode.REFUSED), ancillary, peer)
             elif not self._policy.admits(now, peer):
                 self._ignored["limited"] += 1
-                self._send(truncated_response(message), ancillary, peer)
+                self._send(empty_response(message, Rcode.NOERROR, truncated=True), ancillary, peer)
             else:
                 response = self._responder.cached(message, now, over_tcp=False)
                 if response is not None:

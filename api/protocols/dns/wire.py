@@ -30,6 +30,7 @@ QR, AA, TC, RD = 0x8000, 0x0400, 0x0200, 0x0100
 _OPCODE = 0x7800
 _DNSSEC_OK = 0x8000
 _LABEL_BYTES_MAX = 63
+_NAME_BYTES_MAX = 255
 _RECORD_FIELDS = struct.Struct("!HHIH")
 """Type, class, TTL and data length, which follow the name of a record."""
 
@@ -38,7 +39,7 @@ QUESTION_NAME = b"\xc0\x0c"
 
 
 class MalformedQuery(Exception):
-    """The query is rejected with ``rcode`` and no question section."""
+    """The query is rejected with ``rcode``."""
 
     def __init__(self, rcode: Rcode) -> None:
         super().__init__()
@@ -151,23 +152,30 @@ def encode_response(
     return EncodedResponse(rcode, head, tuple(included), b"".join((authority, *extra, opt)), one_answer)
 
 
-def header_only(message: bytes, rcode: Rcode) -> bytes:
-    """Return a header with ``rcode``, and an OPT record if ``message`` has one. It is no longer than ``message``."""
-    flags = int.from_bytes(message[2:4], "big")
-    # The OPT record of a malformed message cannot be relied on.
-    opt = b"" if rcode == Rcode.FORMERR else _opt_in_response_to(message)
-    return message[:2] + struct.pack("!5H", QR | flags & (_OPCODE | RD) | rcode, 0, 0, 0, bool(opt)) + opt
+def empty_response(message: bytes, rcode: Rcode, *, truncated: bool = False) -> bytes:
+    """Return the minimal response of RFC 6891, section 7: a header, and the question and OPT record of ``message``.
 
-
-def truncated_response(message: bytes) -> bytes:
-    """Return an empty response that makes the client retry over TCP. It is no longer than ``message``."""
-    end = message.find(b"\0", HEADER_BYTES) + 1 + TYPE_AND_CLASS_BYTES
-    flags = int.from_bytes(message[2:4], "big")
+    ``message`` may be malformed. The response is never longer, so it cannot amplify an attack with a forged source.
+    ``truncated`` makes the client retry over TCP.
+    """
+    flags = QR | int.from_bytes(message[2:4], "big") & (_OPCODE | RD) | (TC if truncated else 0) | rcode
+    question = _question_of(message)
     opt = _opt_in_response_to(message)
-    if end + len(opt) > len(message):  # the question is missing or malformed
-        opt = b""
-    head = struct.pack("!5H", QR | TC | flags & RD, 1, 0, 0, bool(opt))
-    return message[:2] + head + message[HEADER_BYTES:end] + opt
+    return message[:2] + struct.pack("!5H", flags, bool(question), 0, 0, bool(opt)) + question + opt
+
+
+def _question_of(message: bytes) -> bytes:
+    """Return the question section if it is exactly one well-formed question, or else b""."""
+    if message[4:6] != b"\0\1":
+        return b""
+    root = HEADER_BYTES
+    while root < len(message) and 0 < message[root] <= _LABEL_BYTES_MAX:
+        root += 1 + message[root]
+    end = root + 1 + TYPE_AND_CLASS_BYTES
+    # The first name of a message has nothing to point to, so it must end with the root label.
+    if end > len(message) or message[root] or root - HEADER_BYTES >= _NAME_BYTES_MAX:
+        return b""
+    return message[HEADER_BYTES:end]
 
 
 def _opt_record(rcode: Rcode, *, wants_dnssec: bool) -> bytes:

@@ -85,7 +85,7 @@ class Site:
             server = stack.enter_context(BackendServer((address, self.backend_port), Backend))
             threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.05}).start()
             stack.callback(server.shutdown)
-        flags = (f"--dns-listen={HOST}:{dns_port}", "--dns-resolve-hosts", "--no-rate-limiting", "--region=lab")
+        flags = (f"--dns-listen={HOST}:{dns_port}", "--no-rate-limiting", "--region=lab")
         cluster = LocalCluster(directory / "node", size=1, command=node_with_host_names(directory), arguments=flags)
         stack.enter_context(cluster)
         self.url = cluster.urls["n1"]

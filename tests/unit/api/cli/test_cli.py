@@ -139,7 +139,7 @@ def test_every_setting_has_a_flag_that_reaches_the_node(started: list[Config], t
         "dns_domain": "consul.",
         "dns_allowed": "10.0.0.0/8",
         "dns_ttl_s": "1",
-        "dns_resolve_hosts": True,
+        "dns_resolve_hosts": False,
         "xds_listen": "127.0.0.1:8502",
         "xds_tls_listen": "127.0.0.1:8503",
         "xds_plain_listen": "127.0.0.1:8504",
