@@ -142,7 +142,7 @@ class LockTimeout(ArtemisError):
 
 
 class LockLost(ArtemisError):
-    """A lock was lost: the body of ``async with`` was cancelled, or a write that the lock guards was refused."""
+    """A lock was lost during its ``with`` or ``async with`` block, or a write that the lock guards was refused."""
 
 
 class ClientClosed(ArtemisError):

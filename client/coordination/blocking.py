@@ -32,13 +32,16 @@ class Session(SessionHandle):
 
 
 class Lock(LockHandle):
-    """A lock of an ``ArtemisClient``. Nothing interrupts the body of ``with``, so it has to check ``held``."""
+    """A lock of an ``ArtemisClient``. Nothing interrupts the body of ``with``, so it has to check ``held``.
+
+    If the lock was lost, leaving the block raises ``LockLost``, unless another exception is leaving it.
+    """
 
     def __enter__(self) -> Self:
         return run_sync(self._enter())
 
-    def __exit__(self, *_: object) -> None:
-        run_sync(self._contender.leave_block())
+    def __exit__(self, kind: type[BaseException] | None = None, *_: object) -> None:
+        run_sync(self._exit(is_raising=kind is not None))
 
     # The rest of this class is generated from AsyncLock by `make fix`. Do not edit it.
 

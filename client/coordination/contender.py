@@ -204,11 +204,12 @@ class Contender:
             self._is_acquired = False
         await tenure.close()
 
-    async def leave_block(self) -> None:
-        """End a ``with`` statement. If its body has released the lock, another thread or task may hold it by now.
+    async def leave_block(self) -> str | None:
+        """End a ``with`` statement, and return why its body has lost the lock, or None if it has not.
 
-        If a job acquired the lock and has ended, as with ``asyncio.wait_for`` or a pool, it acted for the body, so the
-        lock is released here. A job that is still running may be working under the lock, and keeps it.
+        If the body has released the lock, another thread or task may hold it by now. If a job acquired the lock and has
+        ended, as with ``asyncio.wait_for`` or a pool, it acted for the body, so the lock is released here. A job that
+        is still running may be working under the lock, and keeps it.
         """
         runtime = self._client.runtime
         with self._state_lock():
@@ -222,15 +223,20 @@ class Contender:
                 self._helpers.clear()
                 # ``ExitStack`` can end a block in another thread or task than the one that began it.
                 is_own = is_own or tenure.is_in_block or tenure.holder in ended_helpers
+            lost_reason = None
+            # A forked child loses nothing: the lock has always been its parent's.
+            if is_own and not (tenure.is_inherited or tenure.is_alive or tenure.was_released):
+                lost_reason = tenure.end_reason
             if tenure is not self._keeper:
-                return
+                return lost_reason
             if not is_own:
                 if not tenure.is_in_block:
                     logger.warning("the lock %r was not released: another thread or task holds it", self.name)
-                return
+                return None
             self._keeper = None
             self._is_acquired = False
         await tenure.close()
+        return lost_reason
 
     async def free(self, budget_s: float = math.inf) -> None:
         """Close the session of the caller's own acquisition, which frees the lock or leaves its queue."""

@@ -128,6 +128,15 @@ class LockHandle:
         handle._pinned = self._contender.tenure
         return handle
 
+    async def _exit(self, *, is_raising: bool) -> None:
+        """End a ``with`` statement. Raises ``LockLost``, unless that would hide the exception of its body."""
+        reason = await self._contender.leave_block()
+        if reason is not None and not is_raising:
+            raise self._lost_error(reason)
+
+    def _lost_error(self, reason: str | None) -> LockLost:
+        return LockLost(f"the lock {self.name!r} was lost: {reason}")
+
 
 def contender_of(lock: LockHandle) -> Contender:
     """Return the state behind ``lock``, for a campaign that drives it."""
@@ -176,16 +185,13 @@ class AsyncLock(LockHandle):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._canceller.cancel()
-        # A body that blocked the event loop, or suppressed its cancellation, ends normally although the lock is lost.
-        is_lost = kind is None and not self.held and not self._granted().was_released
         try:
             await self._body.__aexit__(kind, error, traceback)
         except TimeoutError:
-            is_lost = True
+            raise self._lost_error(self.lost_reason) from None
         finally:
-            await self._contender.leave_block()
-        if is_lost:
-            raise LockLost(f"the lock {self.name!r} was lost: {self.lost_reason}") from None
+            # A body that blocked the event loop, or suppressed its cancellation, ends normally although it has lost.
+            await self._exit(is_raising=kind is not None)
 
     async def _cancel_body_when_lost(self, tenure: SessionKeeper) -> None:
         await tenure.wait_ended(None)

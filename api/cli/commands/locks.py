@@ -7,7 +7,7 @@ import random
 import signal
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -52,8 +52,9 @@ RETRY_S = 1.0
 @click.option(
     "--leftovers",
     type=flags.LEFTOVER_POLICIES,
-    help="What to do with the background jobs of COMMAND when it exits. Only wait-all also waits for daemons."
-    " [default: wait, but stop them once they have been idle for a minute]",
+    default="wait",
+    show_default=True,
+    help="What to do with the background jobs of COMMAND when it exits. Only wait-all also waits for daemons.",
 )
 @flags.SAME_JOB
 def lock(
@@ -62,7 +63,7 @@ def lock(
     ttl: float,
     wait: float | None,
     limit: int,
-    leftovers: flags.LeftoverPolicy | None,
+    leftovers: flags.LeftoverPolicy,
     same_job: bool,
 ) -> int:
     """Wait for the lock NAME, run COMMAND, and release the lock.
@@ -80,13 +81,14 @@ def lock(
     from artemis.api.cli.wrapper.guard import EXIT_LOCK_LOST, GuardedProgram
     from artemis.api.cli.wrapper.leftovers import after_lock
     from artemis.api.cli.wrapper.relay import SignalRelay
-    from artemis.client import exit_on_sigterm
+    from artemis.client import LockLost, exit_on_sigterm
 
     with SignalRelay(is_same_job=same_job) as signals:
         exit_on_sigterm()  # so that a waiter leaves the queue
         if signal.SIGHUP not in signals.ignored:
             signal.signal(signal.SIGHUP, signal.getsignal(signal.SIGTERM))
-        with connect() as client, ExitStack() as stack:
+        # Only a loss while the program ran counts, and ``reason`` has that.
+        with connect() as client, suppress(LockLost), ExitStack() as stack:
             warn_of_expiry(client)
             programs.show_client_log()
             signals.ensure_witness()  # starts the helper process that detects Ctrl-C during the wait

@@ -13,7 +13,6 @@ import signal
 from artemis.api.cli.output import warn
 from artemis.api.cli.wrapper.flags import LeftoverPolicy
 from artemis.api.cli.wrapper.guard import GuardedProgram, is_daemon, names
-from artemis.api.cli.wrapper.watchdog import Process
 from artemis.client.runtime import clock
 
 SCAN_S = 0.25
@@ -22,25 +21,26 @@ DETACH_S = 0.25
 """Time for a daemon to create its session, which it may do after its parent has exited."""
 SETTLE_S = 2.0
 """How long leftovers may run before a warning names them, or before SIGTERM if the program was interrupted."""
-IDLE_S_MAX = 60.0
-"""How long idle leftovers hold a lock by default. Also the interval of the warning."""
+WARNING_INTERVAL_S = 60.0
+CRASH_WAIT_S = 60.0
+"""How long the daemons of a crashed program hold its lock."""
 HANDOVER_TERMINATE_S = 55.0
 HANDOVER_KILL_S = 58.0
 """When the leftovers of a primary get SIGTERM and SIGKILL at the latest, so that it hands over within a minute."""
 CRASH_CODES = [128 + number for number in (signal.SIGKILL, signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT)]
 
 
-def after_lock(program: GuardedProgram, policy: LeftoverPolicy | None) -> None:
+def after_lock(program: GuardedProgram, policy: LeftoverPolicy) -> None:
     """Deal with the leftovers of ``artemis lock``. Those that are not spared are stopped when ``program`` closes."""
     if not program.has_leftovers:
         return
     if _was_interrupted(program):
         _settle(program)
         return
-    if policy in (None, "wait") and program.exit_code in CRASH_CODES:
+    if policy == "wait" and program.exit_code in CRASH_CODES:
         # The crashed program may have been waiting for a worker in another session, as under ``setsid --wait``. So wait
         # for daemons too.
-        _wait(program, limit_s=IDLE_S_MAX)
+        _wait(program, limit_s=CRASH_WAIT_S)
         if not program.has_leftovers or program.ending_signal is not None:
             return
     if policy != "wait-all":
@@ -49,10 +49,8 @@ def after_lock(program: GuardedProgram, policy: LeftoverPolicy | None) -> None:
         program.spare_all()
     elif policy == "stop":
         _wait(program, limit_s=DETACH_S)
-    elif policy in ("wait", "wait-all"):
-        _wait(program)
     else:
-        _wait(program, idle_s_max=IDLE_S_MAX)
+        _wait(program)
     _announce_stop(program)
 
 
@@ -94,7 +92,7 @@ def _settle(program: GuardedProgram) -> None:
     _announce_stop(program)
 
 
-def _wait(program: GuardedProgram, *, limit_s: float = math.inf, idle_s_max: float = math.inf) -> None:
+def _wait(program: GuardedProgram, *, limit_s: float = math.inf) -> None:
     """Hold the lock until the leftovers have ended, a limit is reached, a signal ends the wait, or the lock is lost.
 
     If the program was given a marker pipe to inherit, the wait also ends once only daemons remain and all have closed
@@ -102,29 +100,22 @@ def _wait(program: GuardedProgram, *, limit_s: float = math.inf, idle_s_max: flo
     """
     program.received.clear()  # the program has survived the earlier signals, so they must not end the wait
     began = clock.now()
-    active_at = began
     scan_at = began
     warn_at = began + SETTLE_S
-    last_seen: list[Process] = []
     while program.has_leftovers:
         if program.ending_signal is not None:
             program.exit_code = 128 + program.ending_signal  # the work is incomplete, whatever the program has reported
             break
         now = clock.now()
-        if now >= min(began + limit_s, active_at + idle_s_max):
+        if now >= began + limit_s:
             break
         if now >= scan_at:
             scan_at = now + SCAN_S
             left = program.leftovers()
-            # The list changes when a leftover starts, ends or uses the CPU. An empty list means that the leftovers are
-            # hidden from this user, so assume that they are active.
-            if left != last_seen or not left:
-                last_seen = left
-                active_at = now
             if left and all(map(is_daemon, left)) and program.is_marker_closed():
                 break
             if now >= warn_at:
-                warn_at = now + IDLE_S_MAX
+                warn_at = now + WARNING_INTERVAL_S
                 held = f"the lock {program.lock_name!r} is held for {names(left)}"
                 warn(f"the program has exited, but {held}; see --leftovers")
         program.poll()

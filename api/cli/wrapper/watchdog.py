@@ -41,8 +41,6 @@ class Process(NamedTuple):
     parent: int
     group: int
     name: str
-    cpu_time: str
-    """Changes when the process runs."""
     is_zombie: bool
 
     def has_left(self, session: int) -> bool:
@@ -79,7 +77,7 @@ class ProcessTree:
         processes = {each.pid: each for each in listed if each.pid not in self._unrelated}
         if not processes:  # no process list: use negative group ids as pids, so ``kill`` signals the groups
             groups = filter(_group_exists, self.groups)
-            return [Process(-group, 0, group, "a process group", "", is_zombie=False) for group in groups]
+            return [Process(-group, 0, group, "a process group", is_zombie=False) for group in groups]
 
         children: dict[int, list[int]] = {}
         for each in processes.values():
@@ -139,21 +137,20 @@ def _read_proc(entries: Collection[tuple[int, int]]) -> Iterator[Process]:
         with suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
             head, _separator, tail = os.fsdecode(file.read()).rpartition(")")  # the name may contain any character
             fields = tail.split()
-            cpu_time = " ".join(fields[11:15])
-            yield Process(pid, int(fields[1]), int(fields[2]), head.partition("(")[2], cpu_time, fields[0] == "Z")
+            yield Process(pid, int(fields[1]), int(fields[2]), head.partition("(")[2], fields[0] == "Z")
 
 
 def _list_with_ps() -> Iterator[Process]:
-    command = ["/bin/ps", "-A", *(f"-o{name}=" for name in ("pid", "ppid", "pgid", "stat", "time", "comm"))]
+    command = ["/bin/ps", "-A", *(f"-o{name}=" for name in ("pid", "ppid", "pgid", "stat", "comm"))]
     with suppress(OSError), subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as ps:
-        rows = [line.split(None, 5) for line in os.fsdecode(ps.communicate()[0]).splitlines()]
+        rows = [line.split(None, 4) for line in os.fsdecode(ps.communicate()[0]).splitlines()]
         if [str(ps.pid), str(os.getpid())] not in [row[:2] for row in rows]:
             return  # it has failed, or shows another PID namespace
         for row in rows:
             with suppress(ValueError):
-                pid, parent, group, state, cpu_time, name = row
+                pid, parent, group, state, name = row
                 if int(pid) != ps.pid:
-                    yield Process(int(pid), int(parent), int(group), name, cpu_time, state.startswith("Z"))
+                    yield Process(int(pid), int(parent), int(group), name, state.startswith("Z"))
 
 
 def _group_exists(group: int) -> bool:

@@ -26,7 +26,11 @@ STUBBORN = "trap '' TERM; echo $$ > pid; for n in $(seq 3000); do echo $n >> log
 # Three ways to leave the process group, and to lose the parent.
 ESCAPING = 'timeout 300 sh -c \'(setsid sh -c "$0" &); sleep 300\' "$0"; echo done'
 CLEANS_UP = "trap 'sleep 0.5; echo clean > result; exit' TERM; echo $$ > pid; sleep 300 & wait"
-SHORT_LEFTOVER_TIME = "from artemis.api.cli.wrapper import leftovers; leftovers.IDLE_S_MAX = 3"
+FAST_CLOCK = (
+    "import time, types; from artemis.api.cli.wrapper import leftovers;"
+    "leftovers.clock = types.SimpleNamespace(now=lambda: 1000 * time.monotonic())"
+)
+"""Makes a second count as a quarter of an hour in the wait for leftovers."""
 SHORT_HANDOVER = "from artemis.api.cli.wrapper import leftovers as l; l.HANDOVER_TERMINATE_S = 2; l.HANDOVER_KILL_S = 3"
 DAEMON = "setsid sh -c 'echo $$ > pid; exec sleep 300' & until test -s pid; do sleep 0.02; done"
 # Delays a call of the watchdog until the file ``resume`` exists, as a busy machine might.
@@ -260,25 +264,29 @@ def test_output_through_a_process_substitution_is_whole_before_the_lock_is_free(
 
 
 @slow
-@pytest.mark.parametrize(("event", "exit_code"), [("idle", 3), ("terminate", 143), ("revoke", 75)])
+@pytest.mark.parametrize(("event", "exit_code"), [("terminate", 143), ("revoke", 75)])
 def test_a_child_that_stays_is_stopped(start, client, service, tmp_path, event, exit_code):
-    setup = SHORT_LEFTOVER_TIME if event == "idle" else None
-    wrapper = start("lock", service, "--", "sh", "-c", "sleep 300 & echo $! > pid; exit 3", setup=setup)
+    wrapper = start("lock", service, "--", "sh", "-c", "sleep 300 & echo $! > pid; exit 3")
     child = pid_in(tmp_path / "pid")
     until(lambda: f"sleep (pid {child})" in errors(tmp_path))
     if event == "terminate":
         wrapper.terminate()
-    elif event == "revoke":
+    else:
         revoke(client, service)
     assert (wrapper.wait(60), is_running(child), is_taken(client, service)) == (exit_code, False, False)
     assert ("stopping what the program has left behind" in errors(tmp_path)) == (event != "revoke")
 
 
 @slow
-def test_a_child_that_works_is_waited_for(start, client, service, tmp_path):
-    script = "(for n in $(seq 50); do sleep 0.1; done; echo whole > result) &"
-    assert start("lock", service, "--", "sh", "-c", script, setup=SHORT_LEFTOVER_TIME).wait(120) == 0
-    assert (tmp_path / "result").read_text() == "whole\n"
+@pytest.mark.parametrize("exit_code", [0, 3])
+def test_an_idle_child_keeps_the_lock_until_it_ends(start, client, service, tmp_path, exit_code):
+    os.mkfifo(tmp_path / "gate")
+    script = f"(read x < gate; echo whole > result) & exit {exit_code}"
+    wrapper = start("lock", service, "--", "sh", "-c", script, setup=FAST_CLOCK)
+    until(lambda: errors(tmp_path).count("is held for") >= 5)  # one for each minute
+    assert is_taken(client, service)
+    (tmp_path / "gate").write_text("\n")
+    assert (wrapper.wait(60), (tmp_path / "result").read_text()) == (exit_code, "whole\n")
 
 
 @slow
@@ -289,7 +297,7 @@ def test_a_daemon_outlives_a_program_that_ends_by_itself(start, client, service,
         f"p = subprocess.Popen(['sleep', '300'], start_new_session=True, close_fds={closes_descriptors});"
         "open('pid', 'w').write(f'{p.pid}\\n')"
     )
-    assert start("lock", service, "--", sys.executable, "-c", launcher, setup=SHORT_LEFTOVER_TIME).wait(60) == 0
+    assert start("lock", service, "--", sys.executable, "-c", launcher).wait(60) == 0
     assert (is_running(pid_in(tmp_path / "pid")), is_taken(client, service)) == (True, False)
     assert "daemons go on without the lock" in errors(tmp_path)
     assert "is held for" not in errors(tmp_path)
@@ -355,7 +363,7 @@ def test_the_user_decides_about_leftovers(start, client, service, tmp_path, comm
 @slow
 @pytest.mark.parametrize("command", ["lock", "run --primary"])
 def test_an_explicit_wait_covers_idle_leftovers_of_a_failed_program(start, client, service, tmp_path, command):
-    setup = "from artemis.api.cli.wrapper import leftovers; leftovers.IDLE_S_MAX = leftovers.SETTLE_S = 0.1"
+    setup = "from artemis.api.cli.wrapper import leftovers; leftovers.SETTLE_S = 0.1"
     script = "(sleep 1; echo whole > result) & exit 3"
     assert start(*command.split(), service, "--leftovers", "wait", "--", "sh", "-c", script, setup=setup).wait(60) == 3
     assert (tmp_path / "result").read_text() == "whole\n"
@@ -396,8 +404,7 @@ def test_a_primary_is_unlisted_and_keeps_its_lock_while_leftovers_finish(start, 
 @slow
 @pytest.mark.parametrize(("end", "exit_code"), [("finish", 3), ("terminate", 143), ("revoke", 75)])
 def test_wait_all_holds_the_lock_for_a_daemon(start, client, service, tmp_path, end, exit_code):
-    setup = "from artemis.api.cli.wrapper import leftovers; leftovers.IDLE_S_MAX = 0.1"
-    wrapper = start("lock", service, "--leftovers", "wait-all", "--", "sh", "-c", f"{DAEMON}; exit 3", setup=setup)
+    wrapper = start("lock", service, "--leftovers", "wait-all", "--", "sh", "-c", f"{DAEMON}; exit 3", setup=FAST_CLOCK)
     daemon = pid_in(tmp_path / "pid")
     until(lambda: "is held for sleep" in errors(tmp_path))
     assert (is_taken(client, service), is_running(daemon)) == (True, True)

@@ -66,11 +66,12 @@ def test_a_failed_condition_changes_nothing_and_names_the_key(client):
 
 
 def test_a_former_holder_cannot_write(running, client):
-    with client.lock("job") as lock:
+    with pytest.raises(LockLost), client.lock("job") as lock:  # noqa: PT012
         client.keys.put("a", b"1", lock=lock)
         running.lose_lock("job")
         with pytest.raises(LockLost):
             client.keys.put("a", b"2", lock=lock)
+        assert lock.wait_lost(60)
     assert client.keys.get("a").value == b"1"
 
 

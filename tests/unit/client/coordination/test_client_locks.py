@@ -80,7 +80,7 @@ def test_a_holder_knows_its_deadline_without_the_network(running):
     skipped_s = 0.0
     with running.client(runtime=Environment(clock=lambda: time.monotonic() + skipped_s)) as client:
         began = time.monotonic()
-        with client.lock("job", ttl_ms=1_000_000) as lock:
+        with pytest.raises(LockLost), client.lock("job", ttl_ms=1_000_000) as lock:  # noqa: PT012
             assert began + 1000 <= lock.deadline <= time.monotonic() + 1000
             running.available = False
             skipped_s = 800.0
@@ -107,7 +107,7 @@ def test_the_deadline_counts_from_when_a_renewal_was_sent(running, monkeypatch):
 
 
 def test_a_revoked_holder_is_told_and_its_successor_waits_for_the_release(client):
-    with client.lock("job", ttl_ms=600_000) as lock:
+    with pytest.raises(LockLost), client.lock("job", ttl_ms=600_000) as lock:  # noqa: PT012
         client.request("/api/locks/revoke", body={"name": "job"})
         assert lock.wait_lost(30)
         assert lock.lost_reason == "an operator revoked it"
@@ -191,6 +191,39 @@ def test_invalid_arguments_name_the_field(client, arguments, field):
     with pytest.raises(InvalidInput) as raised:
         client.lock(**{"name": "job", **arguments}).acquire()
     assert (raised.value.field, sessions(client)) == (field, [])
+
+
+def lose(running, lock):
+    running.lose_lock(lock.name)
+    assert lock.wait_lost(60)
+
+
+@pytest.mark.parametrize("timeout_s", [None, 0])
+@pytest.mark.parametrize("is_released", [False, True])
+def test_a_block_that_has_lost_its_lock_raises_at_its_end(running, client, timeout_s, is_released):
+    handle = client.lock("job", timeout_s=timeout_s)
+    with pytest.raises(LockLost, match="'job' was lost: it was taken away by force"), handle as lock:  # noqa: PT012
+        lose(running, lock)
+        if is_released:
+            lock.release()
+    with handle as lock:  # the loss belongs to the earlier block, and an early release is none
+        assert lock.held
+        if is_released:
+            lock.release()
+
+
+@pytest.mark.parametrize("error", [KeyError, KeyboardInterrupt, SystemExit])
+def test_a_lost_lock_does_not_hide_the_exception_of_its_block(running, client, error):
+    with pytest.raises(error), client.lock("job") as lock:  # noqa: PT012
+        lose(running, lock)
+        raise error
+
+
+@pytest.mark.parametrize("lost", ["outer", "inner"])
+def test_of_nested_blocks_the_one_that_has_lost_raises_and_both_release(running, client, lost):
+    with pytest.raises(LockLost, match=lost), client.lock("outer") as outer, client.lock("inner") as inner:
+        lose(running, outer if lost == "outer" else inner)
+    assert client.request("/api/locks").content["locks"] == []
 
 
 def test_with_asyncio_a_lost_lock_cancels_the_body(running):

@@ -5,7 +5,7 @@ import signal
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from multiprocessing.pool import ThreadPool
 
 import pytest
@@ -122,7 +122,8 @@ def test_closing_the_client_does_not_free_the_lock_of_another_thread(running, cl
     other_thread(lock.__enter__ if how == "with" else lock.acquire)
     closing.close()
     assert (lock.held, lock.lost_reason, is_taken(client)) == (False, "the client was closed", True)
-    other_thread(lock.__exit__ if how == "with" else lock.release)
+    with pytest.raises(LockLost) if how == "with" else nullcontext():
+        other_thread(lock.__exit__ if how == "with" else lock.release)
     assert not is_taken(client)
 
 
@@ -152,7 +153,7 @@ def test_closing_frees_the_lock_of_an_ended_thread_unless_another_may_have_it(
 
 def test_closing_the_client_inside_a_with_statement_frees_the_lock_at_its_end(running, client):
     closing = running.client()
-    with closing.lock("job"):
+    with pytest.raises(LockLost, match="the client was closed"), closing.lock("job"):  # noqa: PT012
         closing.close()  # as a signal handler would
         assert is_taken(client)
     assert not is_taken(client)
@@ -375,7 +376,7 @@ def test_with_asyncio_a_refused_task_does_not_release_the_lock(running):
 
 @pytest.mark.slow
 def test_force_after_a_revocation_shortens_the_deadline(running, client):
-    with client.lock("job", ttl_ms=LONG_MS) as lock:
+    with pytest.raises(LockLost), client.lock("job", ttl_ms=LONG_MS) as lock:  # noqa: PT012
         client.request("/api/locks/revoke", body={"name": "job"})
         assert lock.wait_lost(60)
         assert lock.deadline > time.monotonic() + 300
@@ -391,8 +392,8 @@ def test_a_suspend_counts_towards_the_deadline(running, client, monkeypatch):
         return read(clock_id) + (3_600 if clock_id == time.CLOCK_BOOTTIME else 0)
 
     registration = client.register(instance("a"), ttl_ms=LONG_MS)
-    with client.lock("job", ttl_ms=LONG_MS) as lock, client.session(ttl_ms=LONG_MS) as session:
-        with client.lock("other", ttl_ms=LONG_MS) as other, ThreadPoolExecutor(1) as pool:
+    with pytest.raises(LockLost), client.lock("job", ttl_ms=LONG_MS) as lock, client.session(ttl_ms=LONG_MS) as session:  # noqa: PT012
+        with pytest.raises(LockLost), client.lock("other", ttl_ms=LONG_MS) as other, ThreadPoolExecutor(1) as pool:  # noqa: PT012
             waiting = pool.submit(other.wait_lost, 60)
             until(waiting.running)
             monkeypatch.setattr(time, "clock_gettime", after_suspend)
