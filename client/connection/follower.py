@@ -83,7 +83,7 @@ class Follower(Generic[EventT]):
         # While the watch runs, any thread or event loop of its process may read the cache.
         if runtime.is_closed or runtime.pid != os.getpid() or not self.is_running:
             if not runtime.is_frozen_copy:
-                self._ensure_running()
+                self.ensure_running()
             elif not self._is_behind:
                 self._is_behind = True
                 logger.warning("%s does not run in a forked child, which reads its parent's last data", self._what)
@@ -97,7 +97,7 @@ class Follower(Generic[EventT]):
 
     async def catch_up(self) -> None:
         """Make sure that the cache is being updated. After a restart, wait until it is current or known to be stale."""
-        self._ensure_running()
+        self.ensure_running()
         await self._wait_for_first_outcome()
 
     async def _wait_for_first_outcome(self) -> None:
@@ -116,7 +116,8 @@ class Follower(Generic[EventT]):
             if self._watch is not None and self.is_running and not self._watch.interrupt() and not may_wait:
                 self._start()
 
-    def _ensure_running(self) -> None:
+    def ensure_running(self) -> None:
+        """Start the background task, unless it is running. Raises ``ClientClosed``."""
         self._runtime.check_usable()
         if not self.is_running:
             self._restart()

@@ -78,7 +78,8 @@ class ServiceCalls:
         """
         filtered = "" if names is None else f"{SERVICES_PARAMETER}{quote(','.join(names), safe=',')}"
         if len(filtered) > WATCHED_CHARACTERS_MAX:
-            raise url_too_long(len(filtered))
+            rule = f"must fit into {WATCHED_CHARACTERS_MAX} characters of a URL, not {len(filtered)}"
+            raise InvalidInput("services", f"{rule}; use None to watch all services")
         path = f"{wire.WATCH_PATH}?since={revision}&wait={WAIT}{filtered}"
         headers = {"x-artemis-reloads": "true"} if reloads else {}
         return self.factory.poll(_describe_watch(names), path, responses.parse_poll, wait_ms, headers)
@@ -101,11 +102,6 @@ class ServiceCalls:
             budget_s=STALE_BUDGET_S if consistency == "stale" else math.inf,
             interruptible=True,
         )
-
-
-def url_too_long(characters: int) -> InvalidInput:
-    rule = f"must fit into {WATCHED_CHARACTERS_MAX} characters of a URL, not {characters}"
-    return InvalidInput("services", f"{rule}; use None to watch all services")
 
 
 def watched_characters(name: str) -> int:

@@ -1,4 +1,4 @@
-"""The followed services of a client, which share one cache and one background watch."""
+"""The followed services of a client, which share a background watch."""
 
 from __future__ import annotations
 
@@ -7,14 +7,13 @@ from functools import partial
 
 from artemis.client.connection.connection import Connection
 from artemis.client.connection.cursor import REQUEST_INTERVAL_S_MIN, WAIT_S
-from artemis.client.connection.follower import Follower
-from artemis.client.connection.streams import StreamSuspension
 from artemis.client.connection.watch import Watch
 from artemis.client.discovery.calls import ServiceCalls
 from artemis.client.discovery.disk_cache import DiskCache
-from artemis.client.discovery.service_cache import FIRST_WAIT_S, CachedService, CacheRequest, ServiceCache
-from artemis.client.discovery.streamed_watch import StreamedWatch
+from artemis.client.discovery.service_cache import FIRST_WAIT_S, CachedService, ServiceCache
+from artemis.client.discovery.shards import Shards
 from artemis.client.discovery.views import ServiceView
+from artemis.client.results import Consistency
 from artemis.client.runtime.signals import raised_by_signal_handler
 
 FRESH_S = 1.0
@@ -27,18 +26,8 @@ class FollowedServices:
     def __init__(self, connection: Connection, calls: ServiceCalls, disk_cache: DiskCache | None) -> None:
         self._connection = connection
         self._runtime = connection.runtime
-        self._cache = ServiceCache(calls)
         self._disk_cache = disk_cache
-        self._suspension = StreamSuspension()
-        self._follower = Follower(
-            connection,
-            self._cache,
-            self._save,
-            name="feed",
-            what="the watch of the followed services",
-            new_watch=self._new_watch,
-        )
-        self._runtime.on_reset(self._cache.on_reset)
+        self._shards = Shards(connection, calls, self._save)
 
     async def follow(self, service_id: str, *, any_status: bool) -> ServiceView:
         """Return a view once a node has responded, or has failed to. Raises ``InvalidInput`` or ``ClientClosed``.
@@ -48,8 +37,8 @@ class FollowedServices:
         runtime = self._runtime
         runtime.check_usable()
         with runtime.lock:
-            is_first = not self._cache
-            cached = self._cache.get_or_add(service_id)
+            is_first = not self._shards
+            cached = self._shards.get_or_add(service_id)
             cached.usage.follow_count += 1
         try:
             await self._make_current(cached, is_first=is_first)
@@ -58,7 +47,7 @@ class FollowedServices:
             raise
         recheck, release = partial(self._recheck, cached), partial(self._release, cached)
         return ServiceView(
-            cached, self._cache, self._follower, recheck, any_status=any_status, clock=runtime.clock, release=release
+            cached, self._shards.of, recheck, any_status=any_status, clock=runtime.clock, release=release
         )
 
     def _release(self, cached: CachedService) -> None:
@@ -74,17 +63,18 @@ class FollowedServices:
         if is_new:
             with runtime.lock:
                 now = runtime.clock()
+                shard = self._shards.of(cached)
                 if is_first and self._connection.can_stream:
                     # Applications follow several services in a row. Delay the stream, because each added service would
                     # have to reopen it.
-                    self._cache.postpone(now, REQUEST_INTERVAL_S_MIN)
-                self._follower.refresh_request(may_wait=self._cache.poll_deadline <= now + FIRST_WAIT_S)
-        await self._follower.catch_up()
+                    shard.cache.postpone(now, REQUEST_INTERVAL_S_MIN)
+                shard.follower.refresh_request(may_wait=shard.cache.poll_deadline <= now + FIRST_WAIT_S)
+        await self._shards.of(cached).follower.catch_up()
 
     async def reload(self, connection: Connection) -> None:
         """Read all services now, through the ``connection`` of another client."""
         calls = ServiceCalls(connection.factory, None, None)
-        for cached in self._cache.services():
+        for cached in self._shards.services():
             if cached.denial is not None:
                 continue
             read = await connection.call(calls.lookup(cached.service_id, "linearizable", None, starts_watch=True))
@@ -100,7 +90,7 @@ class FollowedServices:
         with self._runtime.lock:
             now = self._runtime.clock()
             is_due = now > cached.confirmed_at + FRESH_S and now > cached.rechecked_at + WAIT_S
-            if is_due and self._cache.last_error is None:
+            if is_due and self._shards.of(cached).cache.last_error is None:
                 cached.rechecked_at = now
                 cached.is_initialized = False
         (await self.follow(cached.service_id, any_status=False)).release()
@@ -119,18 +109,20 @@ class FollowedServices:
         try:
             if self._disk_cache is not None and cached.revision is None:
                 await runtime.run_file_io(partial(self._disk_cache.load, cached, runtime.clock()))
-            if self._cache.last_error is None:
-                await self._read(self._cache.read_request([cached]))
+            cache = self._shards.of(cached).cache
+            if cache.last_error is None:
+                await self._read(cache, cached, "linearizable")
             if cached.revision is None and cached.denial is None:
-                await self._read(self._cache.read_request([cached], "stale"))
+                await self._read(cache, cached, "stale")
             cached.is_initialized = True
         finally:
             cached.first_read = None
             first_read.set()
 
-    async def _read(self, request: CacheRequest) -> None:
+    async def _read(self, cache: ServiceCache, cached: CachedService, consistency: Consistency) -> None:
+        request = cache.read_request([cached], consistency)
         try:
-            services = await Watch(self._connection, self._cache).send(request)
+            services = await Watch(self._connection, cache).send(request)
         except Exception as exc:
             if raised_by_signal_handler(exc):
                 raise
@@ -141,9 +133,3 @@ class FollowedServices:
     async def _save(self, services: Sequence[CachedService]) -> None:
         if self._disk_cache is not None:
             await self._runtime.run_file_io(partial(self._disk_cache.save, services))
-
-    def _new_watch(self) -> Watch[Sequence[CachedService]]:
-        self._cache.reset_poll_wait(self._runtime.clock())
-        if self._connection.can_stream:
-            return StreamedWatch(self._connection, self._cache, self._suspension)
-        return Watch(self._connection, self._cache)

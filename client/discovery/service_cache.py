@@ -4,6 +4,10 @@ Each cached service has its own revision. One long poll, or the stream that it t
 the changes after the lowest revision, and each service skips those it already has. A service is read in full when it is
 new, after an outage, and when the missed changes have been compacted.
 
+The poll names its services in the URL. Proxies limit the length of that, and refuse a longer one with 400, 403, 404,
+413, 414 or 431. So a refused poll is followed by a *probe*, a poll of one service. If that is accepted, half of the
+services move to another cache.
+
 Another cluster id, or a revision below the cached one, means that the registry was rebuilt or restored. Cached
 instances are then kept for a grace period, in which their owners register again.
 
@@ -15,20 +19,14 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from artemis.client.connection.call import is_other_cluster
 from artemis.client.connection.cursor import REQUEST_INTERVAL_S_MIN, WAIT_S, Cursor, WatchRequest
 from artemis.client.connection.responses import Compacted, WatchResult
 from artemis.client.discovery.balancer import Balancer, RouteBalancer
-from artemis.client.discovery.calls import (
-    SERVICES_PARAMETER,
-    WATCHED_CHARACTERS_MAX,
-    ServiceCalls,
-    url_too_long,
-    watched_characters,
-)
+from artemis.client.discovery.calls import SERVICES_PARAMETER, ServiceCalls, watched_characters
 from artemis.client.discovery.outliers import FailureTracker
 from artemis.client.discovery.usage import ServiceUsage
 from artemis.client.errors import Refused, ServiceDenied
@@ -38,12 +36,8 @@ from artemis.errors import InvalidInput
 from artemis.model import Instance, InstanceKey, canonical, key_of
 from artemis.region_ids import suffix_of
 
-_URL_TOO_LONG = ("http-414", "http-431")
-
 logger = logging.getLogger("artemis.client")
 
-FOLLOWED_SERVICES_MAX = 1_000
-"""Matches the number of services that nodes accept in one watch."""
 REBUILD_GRACE_S = 60.0
 """How long cached instances outlive a registry's data loss: three default TTLs."""
 DENIED_RETRY_S = 30.0
@@ -82,6 +76,8 @@ class CachedService:
         """Why the token may not read the service, until a read succeeds."""
         self.failures = FailureTracker()
         self.usage = ServiceUsage()
+        self.shard_index = 0
+        """Which of the client's watches covers the service."""
         self.is_initialized = False
         """True after the first attempt to read the service, even if it failed."""
         self.first_read: Event | None = None
@@ -194,18 +190,20 @@ class CacheRequest(WatchRequest):
 
     services: Mapping[CachedService, int | None]
     """The services, each with its revision when the call began."""
+    is_probe: bool = False
+    """Only whether the request is accepted matters. It does not count as a poll, so it never opens a stream."""
 
 
 class ServiceCache(Cursor[CacheRequest, Sequence[CachedService]]):
-    """All followed services of a client. Its events are the services that a node has confirmed."""
+    """The followed services that share one watch. Its events are the services that a node has confirmed."""
 
-    def __init__(self, calls: ServiceCalls) -> None:
+    def __init__(self, calls: ServiceCalls, split: Callable[[], bool] = lambda: False) -> None:
+        """``split`` moves some of the services to another cache, or returns False if there can be no other."""
         super().__init__()
         self._calls = calls
+        self._split = split
         self._services: dict[str, CachedService] = {}
-        self._url_characters = len(SERVICES_PARAMETER) - 1  # the first service has no separator
-        self._accepted_characters = WATCHED_CHARACTERS_MAX
-        """The length at which services are evicted. Lower once a watch was refused as too long."""
+        self.url_characters = len(SERVICES_PARAMETER) - 1  # the first service has no separator
         self._wait_s = FIRST_WAIT_S
         self.poll_deadline = -math.inf
         """When the current long poll ends. Until then it misses changes to newly followed services."""
@@ -213,6 +211,8 @@ class ServiceCache(Cursor[CacheRequest, Sequence[CachedService]]):
         """During an outage, stale reads alternate with linearizable ones."""
         self._poll_refusal: Exception | None = None
         """Why the latest poll was refused, until a read shows whether reads are refused too."""
+        self._unprobed_refusal: Exception | None = None
+        """Why the latest poll was refused, until a probe shows whether its length was the cause."""
         self._is_reading_instead = False
         """Polls are refused but reads work, and that has been logged."""
 
@@ -222,54 +222,13 @@ class ServiceCache(Cursor[CacheRequest, Sequence[CachedService]]):
     def services(self) -> list[CachedService]:
         return list(self._services.values())
 
-    def get_or_add(self, service_id: str) -> CachedService:
-        """Return the cache entry of a service, creating it if necessary. Raises ``InvalidInput``.
+    def add(self, cached: CachedService) -> None:
+        self._services[cached.name] = cached
+        self.url_characters += watched_characters(cached.name)
 
-        If the cache is full, the least recently called services that nothing else needs make room.
-        """
-        if not isinstance(service_id, str) or not service_id.strip() or "," in service_id:
-            raise InvalidInput("service_id", f"must be a service ID without commas, not {service_id!r}")
-        cached = self._services.get(canonical(service_id))
-        if cached is None:
-            cached = CachedService(service_id)
-            characters = self._url_characters + watched_characters(cached.name)
-            is_full = len(self._services) >= FOLLOWED_SERVICES_MAX
-            evicted = self._least_recent(characters - self._accepted_characters, at_least=int(is_full))
-            if is_full and not evicted:
-                rule = f"{service_id!r} is one too many: a client follows up to {FOLLOWED_SERVICES_MAX}"
-                raise InvalidInput("service_id", rule)
-            if (remaining := characters - _characters_of(evicted)) > WATCHED_CHARACTERS_MAX:
-                raise url_too_long(remaining)
-            self._evict(evicted)
-            self._services[cached.name] = cached
-            self._url_characters += watched_characters(cached.name)
-        return cached
-
-    def _least_recent(self, characters: int, *, at_least: int = 0) -> list[CachedService]:
-        """The least recently called services whose eviction shortens the URL by ``characters``, or all evictable."""
-        found: list[CachedService] = []
-        if characters > 0 or at_least:
-            for cached in sorted(self._services.values(), key=lambda each: each.usage.last_use):
-                if cached.usage.is_evictable and (characters > 0 or len(found) < at_least):
-                    found.append(cached)
-                    characters -= watched_characters(cached.name)
-        return found
-
-    def _evict(self, services: Sequence[CachedService]) -> None:
-        for cached in services:
-            cached.usage.is_evicted = True
-            del self._services[cached.name]
-        self._url_characters -= _characters_of(services)
-
-    def _shorten_url(self) -> bool:
-        """Evict a quarter of a URL that a node or a proxy has refused, and keep it that short. False if impossible."""
-        excess = self._url_characters // 4
-        evicted = self._least_recent(excess)
-        if not evicted or _characters_of(evicted) < excess or len(evicted) == len(self._services):
-            return False
-        self._accepted_characters = self._url_characters - excess
-        self._evict(evicted)
-        return True
+    def remove(self, cached: CachedService) -> None:
+        del self._services[cached.name]
+        self.url_characters -= watched_characters(cached.name)
 
     def reset_poll_wait(self, now: float) -> None:
         """Return to short polls: applications often follow several services in a row, and a pending poll covers only
@@ -279,6 +238,7 @@ class ServiceCache(Cursor[CacheRequest, Sequence[CachedService]]):
 
     def restart(self, now: float) -> None:
         super().restart(now)
+        self._unprobed_refusal = None
         self._invalidate_all(now)
 
     def on_reset(self, *, is_fork: bool) -> None:
@@ -306,6 +266,10 @@ class ServiceCache(Cursor[CacheRequest, Sequence[CachedService]]):
     def next_request(self, now: float) -> CacheRequest:
         self.postpone(now, REQUEST_INTERVAL_S_MIN)
         services = self._permitted()
+        if self._unprobed_refusal is not None and services:
+            shortest = min(services, key=lambda cached: watched_characters(cached.name))
+            call = self._calls.poll([shortest.name], shortest.revision or 0, 1)
+            return CacheRequest(call, is_poll=False, services={shortest: shortest.revision}, is_probe=True)
         unread = [cached for cached in services if cached.read_at <= now]
         if unread:
             unknown = [cached for cached in unread if cached.revision is None]
@@ -333,9 +297,15 @@ class ServiceCache(Cursor[CacheRequest, Sequence[CachedService]]):
         return CacheRequest(call, is_poll=False, services=revisions)
 
     def on_response(self, request: CacheRequest, result: WatchResult, now: float) -> Sequence[CachedService] | None:
+        if request.is_probe:
+            refusal = self._unprobed_refusal
+            self._unprobed_refusal = None
+            if not self._split():
+                self._poll_refusal = refusal
+            return None
         cluster_id = request.call.cluster_id
         if isinstance(result, Services) and result.consistency == "stale":
-            self._apply_stale_read(result, cluster_id, now)
+            self._apply_stale_read(request, result, cluster_id, now)
             return None
         self.last_error = None
         if isinstance(result, Services):
@@ -357,10 +327,11 @@ class ServiceCache(Cursor[CacheRequest, Sequence[CachedService]]):
             cached.apply_changes(changes.get(cached.name, ()), result.revision, now)
         return tuple(request.services)
 
-    def _apply_stale_read(self, result: Services, cluster_id: str | None, now: float) -> None:
+    def _apply_stale_read(self, request: CacheRequest, result: Services, cluster_id: str | None, now: float) -> None:
         age_s = math.inf if result.age_ms is None else result.age_ms / 1000
+        requested = _by_name(request)
         for service in result:
-            cached = self._services.get(canonical(service.service_id))  # it may have been evicted
+            cached = requested.get(canonical(service.service_id))
             if cached is not None and cached.revision is None and service.instances:
                 cached.note_cluster(cluster_id)
                 cached.add_failover_regions(service.imports)
@@ -391,7 +362,7 @@ class ServiceCache(Cursor[CacheRequest, Sequence[CachedService]]):
         return self.on_response(request, result, now)
 
     def on_error(self, request: CacheRequest, error: Exception, now: float) -> bool:
-        if isinstance(error, ServiceDenied) and (cached := self._services.get(canonical(error.service_id))):
+        if isinstance(error, ServiceDenied) and (cached := _by_name(request).get(canonical(error.service_id))):
             if cached.denial is None:
                 logger.warning("service %r is not kept up to date: %s", cached.service_id, error)
             cached.denial = str(error)
@@ -404,10 +375,13 @@ class ServiceCache(Cursor[CacheRequest, Sequence[CachedService]]):
         # Read everything again: the cluster may have lost its data and reached the cached revision again, and a
         # response without a cluster id would not reveal this.
         self._invalidate_all(now)
-        if request.is_poll and isinstance(error, Refused) and error.code in _URL_TOO_LONG and self._shorten_url():
-            return False
-        if request.is_poll and isinstance(error, Refused | InvalidInput):
-            self._poll_refusal = error
+        if request.is_probe:
+            self._unprobed_refusal = None
+        if (request.is_poll or request.is_probe) and isinstance(error, Refused | InvalidInput):
+            if len(request.services) > 1:
+                self._unprobed_refusal = error
+            else:
+                self._poll_refusal = error
             return False
         self._poll_refusal = None
         self.postpone(now, self._calls.factory.pause_s())
@@ -415,8 +389,9 @@ class ServiceCache(Cursor[CacheRequest, Sequence[CachedService]]):
         return True
 
 
-def _characters_of(services: Iterable[CachedService]) -> int:
-    return sum(watched_characters(cached.name) for cached in services)
+def _by_name(request: CacheRequest) -> dict[str, CachedService]:
+    """The services of a request. They may have left the cache that has made it."""
+    return {cached.name: cached for cached in request.services}
 
 
 def _by_key(instances: Iterable[Instance]) -> dict[InstanceKey, Instance]:

@@ -9,7 +9,8 @@ from typing import Any
 from artemis.client.connection.follower import Follower
 from artemis.client.discovery.balancer import Strategy, check_strategy
 from artemis.client.discovery.outliers import Address, address_of
-from artemis.client.discovery.service_cache import CachedService, ServiceCache
+from artemis.client.discovery.service_cache import CachedService
+from artemis.client.discovery.shards import Shard
 from artemis.client.errors import NoInstance
 from artemis.model import Instance, canonical, is_available, key_of
 from artemis.weights import CANARY
@@ -25,8 +26,7 @@ class ServiceView:
     def __init__(
         self,
         service: CachedService,
-        services: ServiceCache,
-        follower: Follower[Any],
+        shard_of: Callable[[CachedService], Shard],
         recheck: Callable[[], Awaitable[None]],
         *,
         any_status: bool,
@@ -34,8 +34,7 @@ class ServiceView:
         release: Callable[[], None] | None = None,
     ) -> None:
         self._service = service
-        self._cache = services
-        self._follower = follower
+        self._shard_of = shard_of
         self.recheck = recheck
         """Refreshes the view from a node. The HTTP adapters call it after all known instances have failed."""
         self._release = release
@@ -48,6 +47,11 @@ class ServiceView:
         The HTTP adapters record each call in it, with times from ``clock``.
         """
         self.clock = clock
+
+    @property
+    def _follower(self) -> Follower[Any]:
+        """The task that keeps the service current. It changes when a watch is split."""
+        return self._shard_of(self._service).follower
 
     @property
     def service_id(self) -> str:
@@ -160,7 +164,7 @@ class ServiceView:
         if service.denial is not None:
             return f"service {service.service_id!r} cannot be read: {service.denial}"
         if service.revision is None:
-            why = self._cache.last_error or "no node has responded yet"
+            why = self._shard_of(service).cache.last_error or "no node has responded yet"
             return f"nothing is known of service {service.service_id!r}: {why}"
         seen = f"as of revision {service.revision}, {self._age_s:.0f} s ago"
         statuses = Counter(instance.status for instance in service.balancer.by_key.values())

@@ -11,7 +11,7 @@ import pytest
 
 from artemis.client import ArtemisClient, AsyncArtemisClient, InvalidInput, cache_files
 from artemis.client.cache_files import CacheFile
-from artemis.client.discovery import service_cache
+from artemis.client.discovery import shards
 from jepsen_lite.waiting import until
 from tests.support.callers import CALLERS, Server
 from tests.support.fake_cluster import NODES, FakeCluster
@@ -20,26 +20,15 @@ LIMIT = 4
 
 
 class Gateway:
-    """A session of one library. ``url_characters_max``: the nodes refuse a longer URL."""
+    """A session of one library."""
 
     def __init__(self, stack, library):
-        self.cluster, self.stack, self.url_characters_max = FakeCluster(), stack, None
-        self.library = library
+        self.cluster, self.stack = FakeCluster(), stack
         self.server = self.new_server("a")
         kind = CALLERS[library]
-
-        async def handle_async(request):
-            return self.refusal(request) or await self.cluster.handle_async(request)
-
-        handle = (
-            handle_async if kind.is_async else lambda request: self.refusal(request) or self.cluster.handle(request)
-        )
+        handle = self.cluster.handle_async if kind.is_async else self.cluster.handle
         client = AsyncArtemisClient if kind.is_async else ArtemisClient
         self.caller = kind(stack, partial(client, NODES, transport=httpx.MockTransport(handle)))
-
-    def refusal(self, request):
-        is_too_long = self.url_characters_max and len(str(request.url)) > self.url_characters_max
-        return httpx.Response(431, text="too long") if is_too_long else None
 
     def new_server(self, name):
         server = Server(name)
@@ -75,7 +64,7 @@ class Gateway:
 
 @pytest.fixture(params=list(CALLERS))
 def gateway(request, monkeypatch):
-    monkeypatch.setattr(service_cache, "FOLLOWED_SERVICES_MAX", LIMIT)
+    monkeypatch.setattr(shards, "FOLLOWED_SERVICES_MAX", LIMIT)
     for name in ("http_proxy", "all_proxy"):
         monkeypatch.delenv(name, raising=False)
         monkeypatch.delenv(name.upper(), raising=False)
@@ -134,20 +123,6 @@ def test_a_service_with_a_call_in_flight_is_not_evicted(gateway):
         assert pending.result().text == "late"
     gateway.call("s8")
     gateway.until_watched("s5", "s6", "s7", "s8")
-
-
-@pytest.mark.parametrize("limit", ["of the client", "of the nodes"])
-def test_long_names_make_room_at_the_limit_of_the_url(gateway, monkeypatch, limit):
-    monkeypatch.setattr(service_cache, "FOLLOWED_SERVICES_MAX", 1_000)
-    names = [f"{'x' * 58}{number:02}" for number in range(12)]
-    if limit == "of the nodes":
-        gateway.url_characters_max = 360
-    else:
-        monkeypatch.setattr(service_cache, "WATCHED_CHARACTERS_MAX", 300)
-        gateway = Gateway(gateway.stack, gateway.library)
-    gateway.call(*names)
-    until(lambda: names[-1] in gateway.watched())
-    assert gateway.watched() in (set(names[-3:]), set(names[-4:]))
 
 
 def test_a_large_cache_directory_is_listed_rarely_and_stays_near_its_bound(tmp_path, monkeypatch):

@@ -25,8 +25,8 @@ class Simulation:
         self.now = 0.0
         self.most_ejected = 0
         self.service = CachedService("orders")
-        follower = SimpleNamespace(before_read=lambda: None)
-        self.view = ServiceView(self.service, None, follower, None, any_status=False, clock=lambda: self.now)
+        shard = SimpleNamespace(follower=SimpleNamespace(before_read=lambda: None))
+        self.view = ServiceView(self.service, lambda _: shard, None, any_status=False, clock=lambda: self.now)
 
     def register(self, *weights):
         instances = [

@@ -171,7 +171,7 @@ def test_an_interrupted_first_read_is_done_by_the_next_one() -> None:
     with ArtemisClient(
         NODES, transport=httpx.MockTransport(cluster.handle), policy=RetryPolicy(budget_s=0.1)
     ) as client:
-        cached = client._parts.followed._cache.get_or_add("orders")
+        cached = client._parts.followed._shards.get_or_add("orders")
         cached.first_read = threading.Event()  # as a signal handler that raises may leave it
         assert ids(client.follow("orders")) == {"a"}
         cluster.closed = True

@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
 from artemis.client import ClusterUnavailable, InvalidInput, Refused
 from artemis.client.connection.cursor import WAIT_S
 from artemis.client.connection.responses import Compacted
-from artemis.client.discovery.service_cache import (
-    FOLLOWED_SERVICES_MAX,
-    REBUILD_GRACE_S,
-    CachedService,
-    CacheRequest,
-    ServiceCache,
-)
+from artemis.client.discovery.service_cache import REBUILD_GRACE_S, CachedService, CacheRequest, ServiceCache
 from artemis.client.results import Service, Services, WatchChanges, WatchedChange
 from artemis.model import ChangeType, Instance
 from tests.support.client_calls import Builders
@@ -38,7 +32,12 @@ class Story:
         self.now = 1_000.0
         self.services = ServiceCache(Builders(["http://n1.test"]).services)
         for service_id in services:
-            self.services.get_or_add(service_id).usage.follow_count += 1
+            self.follow(service_id)
+
+    def follow(self, service_id: str) -> CachedService:
+        if not any(each.name == service_id for each in self.services.services()):
+            self.services.add(CachedService(service_id))
+        return next(each for each in self.services.services() if each.name == service_id)
 
     def next_request(self) -> tuple[str, CacheRequest]:
         """The next call in short, with what it needs to be answered."""
@@ -66,7 +65,7 @@ class Story:
         self.services.on_error(self.next_request()[1], error, self.now)
 
     def __getitem__(self, service_id: str) -> str:
-        return "".join(sorted(key.instance_id for key in self.services.get_or_add(service_id).balancer.by_key))
+        return "".join(sorted(key.instance_id for key in self.follow(service_id).balancer.by_key))
 
 
 def state(revision: int, **instances: str) -> Services:
@@ -91,7 +90,7 @@ def test_a_new_service_is_read_alone_and_misses_no_change() -> None:
     story = Story("orders")
     story.read(5, orders="a")
     _, poll = story.next_request()
-    stock = story.services.get_or_add("stock")
+    stock = story.follow("stock")
     story.services.on_response(poll, WatchChanges(changes=(change(6, "new", "orders", "b"),), revision=9), story.now)
     assert story.read(7, stock="x") == "read stock"
     # Stock is behind orders now, whose change 8 was told already and is told again.
@@ -145,7 +144,7 @@ def test_an_answer_below_a_tables_revision_makes_it_read() -> None:
     """The registry lost its data between two calls, and only a new service showed it."""
     story = Story("orders")
     story.read(50, orders="a")
-    story.services.get_or_add("stock")
+    story.follow("stock")
     story.read(3, stock="x")
     assert story.poll(4) == "watch?since=3"
     assert story.read(4, orders="b") == "read orders"
@@ -155,7 +154,7 @@ def test_an_answer_below_a_tables_revision_makes_it_read() -> None:
 
 def test_an_answer_that_was_overtaken_is_no_sign_of_lost_data() -> None:
     story = Story("orders")
-    orders = story.services.get_or_add("orders")
+    orders = story.follow("orders")
     slow = story.services.read_request([orders])
     story.read(9, orders="ab")
     story.services.on_response(slow, state(8, orders="a"), story.now)
@@ -210,24 +209,3 @@ def test_calls_have_a_distance_also_if_every_answer_comes_at_once() -> None:
     for _ in range(10):
         story.fail()
     assert 4 < story.now - began < 11
-
-
-def test_a_service_is_followed_once_in_any_case() -> None:
-    tables = Story().services
-    assert tables.get_or_add("Orders") is tables.get_or_add("orders")
-
-
-@pytest.mark.parametrize("service_id", ["", " ", "a,b", None, 5, ["a"]])
-def test_what_is_no_service_is_refused(service_id: object) -> None:
-    with pytest.raises(InvalidInput, match="service_id: must be a service ID"):
-        Story().services.get_or_add(cast(str, service_id))
-
-
-def test_a_client_follows_a_limited_number_of_services() -> None:
-    story = Story(*(f"s{number}" for number in range(FOLLOWED_SERVICES_MAX)))
-    with pytest.raises(InvalidInput, match="one too many"):
-        story.services.get_or_add("another")
-    long = Story(*(f"{number}{'x' * 990}" for number in range(60)))
-    with pytest.raises(InvalidInput, match="60000 characters"):
-        long.services.get_or_add("y" * 2_000)
-    assert isinstance(story.services.get_or_add("s1"), CachedService)

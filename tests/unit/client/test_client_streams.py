@@ -45,7 +45,7 @@ class Scene:
 
     @property
     def stream(self):
-        return self.client._parts.followed._follower._watch._stream
+        return self.client._parts.followed._shards._shards[0].follower._watch._stream
 
     async def follow(self, service_id):
         view = await call(self.client.follow, service_id)
