@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 from click.core import ParameterSource
@@ -35,9 +35,13 @@ from artemis.api.cli.removals.instances import permanent_instance
 from artemis.api.cli.removals.notice import report_removals
 from artemis.api.cli.removals.quoting import masked_url
 from artemis.api.repeatable_options import repeatable_option
+from artemis.api.service.endpoints import address_of, endpoint_of
 from artemis.api.service.times import exact_duration
 from artemis.errors import ArtemisError, InvalidInput
-from artemis.model import canonical
+from artemis.model import Instance, canonical
+
+if TYPE_CHECKING:
+    from artemis.client import Reply
 
 _KEY = ("region_id", "service_id", "instance_id")
 _PARAMETER_OF = {"service_id": "SERVICE", "instance_id": "INSTANCE", "url": "--url", "ip": "--ip"}
@@ -105,7 +109,7 @@ def _metadata(pairs: Sequence[str], tags: Sequence[str]) -> dict[str, str]:
 @instance_options
 @click.option("--ttl", metavar="TIME", type=seconds, default="24h", show_default=True, help="Lease TTL.")
 @click.option("--permanent", is_flag=True, help="Keep the instance until it is unregistered, instead of for --ttl.")
-@click.option("--force", is_flag=True, help="Replace an instance that has the same default id, but another URL.")
+@click.option("--force", is_flag=True, help="Replace an instance that has the same default id, but another address.")
 @check_options
 @REQUEST_ID
 def register(
@@ -123,15 +127,9 @@ def register(
         raise click.UsageError("--permanent cannot be combined with --ttl")
     lease = {"permanent": True} if permanent else {"lease_ttl_ms": round(ttl * 1000)}
     checks = check_fields(given, fields["url"])
-    body = {"instances": [{**fields, **lease, **({"checks": checks} if checks else {})}]}
-    if not instance and not force and (urls := _other_urls(fields)):
-        raise CommandError(
-            f"the instance at {urls[0]} has the same default id, {fields['instance_id']}; nothing was changed. "
-            "To keep both, name an INSTANCE. To replace it, use --force",
-            code="conflict",
-        )
+    entry = {**fields, **lease, **({"checks": checks} if checks else {})}
     with report_removals(permanent_instance(service, fields["instance_id"], fields["region_id"] or "")):
-        reply = write("registry/register", body, request_id)
+        reply = _write(entry, request_id) if instance or force else _write_unless_taken(entry, request_id)
         _raise_if_rejected(reply.content)
     how_long = "permanently" if permanent else f"for {exact_duration(round(ttl * 1000))}"
     text = f"registered {fields['instance_id']} of {service} {how_long} (revision {reply.revision})"
@@ -140,16 +138,58 @@ def register(
         warn(warning)
 
 
-def _other_urls(fields: Mapping[str, Any]) -> list[str]:
-    """Return the URL of the instance that a registration is about to replace, if it differs from the new one."""
+def _write(entry: Mapping[str, Any], request_id: str | None) -> Reply:
+    return write("registry/register", {"instances": [entry]}, request_id)
+
+
+def _write_unless_taken(entry: Mapping[str, Any], request_id: str | None) -> Reply:
+    """Register an instance. Raises ``CommandError`` if one at another address has its id."""
+    is_registered = False
+    with suppress(ArtemisError):  # the write reports the cause
+        is_registered = not is_denied("read", entry["service_id"]) and _is_registered(entry)
+    # The condition covers commands that run at the same time, and a read that has failed.
+    if_absent = {**entry, "expected_revision": 0}
     try:
-        if is_denied("read", fields["service_id"]):
-            return []
-        rows = read("instances", service=fields["service_id"], instance=fields["instance_id"])["instances"]
-    except ArtemisError:
-        return []  # the write reports the cause
-    same = (row for row in rows if canonical(row.get("region_id")) == canonical(fields["region_id"]))
-    return [masked_url(row["url"]) for row in same if row.get("url") not in (None, fields["url"])]
+        reply = _write(entry if is_registered else if_absent, request_id)
+    except InvalidInput as exc:
+        if exc.field != "x-artemis-request-id":
+            raise
+        # This is a retry, and the first attempt may have found the other state. Only the same request gets its outcome.
+        reply = _write(if_absent if is_registered else entry, request_id)
+    if any(each.get("error_code") == "condition-failed" for each in reply.content.get("failed_instances", ())):
+        _is_registered(entry)
+        reply = _write(entry, None)  # the request id now stands for the failed condition
+    return reply
+
+
+def _is_registered(entry: Mapping[str, Any]) -> bool:
+    """Whether an instance has the id of ``entry``. Raises ``CommandError`` if that one is at another address."""
+    for row in read("instances", service=entry["service_id"], instance=entry["instance_id"])["instances"]:
+        if canonical(row.get("region_id")) != canonical(entry["region_id"]):
+            continue
+        if _addresses(row) != _addresses(entry):
+            known = " and ".join(sorted(map(masked_url, _addresses(row))))
+            raise CommandError(
+                printable(f"the instance at {known} has the same default id, {entry['instance_id']};")
+                + " nothing was changed. To keep both, name an INSTANCE. To replace it, use --force",
+                code="conflict",
+            )
+        return True
+    return False
+
+
+def _addresses(fields: Mapping[str, Any]) -> set[str]:
+    """Each ``host:port`` at which callers reach an instance: some use its IP and port, and others its URL.
+
+    A URL without a host, such as that of a Unix socket, counts as a whole.
+    """
+    url = fields.get("url") or ""
+    by_url = Instance(service_id="", instance_id="", url=url)
+    by_ip = by_url.replace(ip=fields.get("ip"), port=fields.get("port") or 0)
+    found = set()
+    for endpoint in map(endpoint_of, (by_url, by_ip)):
+        found.add(url if endpoint is None else address_of(endpoint[0].lower(), endpoint[2]))
+    return found - {""}
 
 
 @click.command(cls=CliCommand, short_help="Remove an instance.")

@@ -6,9 +6,12 @@ passed on. A registry outage neither stops nor delays it, unless it runs as the 
 
 from __future__ import annotations
 
+import os
+import socket
 from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
+from zlib import crc32
 
 import click
 
@@ -22,19 +25,26 @@ from artemis.api.cli.output import EXIT_USAGE, CommandError
 from artemis.api.cli.removals.instances import permanent_instance
 from artemis.api.cli.removals.notice import announce_replacement
 from artemis.api.cli.wrapper import flags
+from artemis.api.service.endpoints import endpoint_of
+from artemis.model import Instance
 
 
 @click.command(cls=CliCommand, short_help="Run a program and keep it registered.")
 @click.argument("service", shell_complete=service_names)
 @click.argument("command", metavar="-- COMMAND…", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.option(
-    "--instance", metavar="NAME", default="", help="The instance id. [default: HOSTNAME-PORT, or HOSTNAME-PID]"
+    "--instance",
+    metavar="NAME",
+    default="",
+    help="The instance id. [default: HOSTNAME-PORT; HOSTNAME-ADDRESS-PORT with --ip or --url; HOSTNAME-PID without a"
+    " port or URL]",
 )
 @instance_options
 @single_option(
     "--listen-port",
     type=click.IntRange(1, 65_535),
-    help="The port on which COMMAND listens, if not the published one. Callers and checks use --port or --url.",
+    help="The port on which COMMAND listens, behind a proxy or a published port. Callers and checks use --port or"
+    " --url.",
 )
 @check_options
 @click.option("--ttl", metavar="TIME", type=seconds, default="20s", show_default=True, help="Lease TTL.")
@@ -72,7 +82,7 @@ def run(
     same_job: bool,
     **given: Any,
 ) -> int:
-    """Run COMMAND, and keep it registered as an instance of SERVICE once it accepts connections at its port.
+    """Run COMMAND, and keep it registered as an instance of SERVICE once it accepts connections at its address.
 
     After SIGTERM, the instance is unregistered first. The exit code is that of COMMAND, or 128 + the number of the
     signal that ended it. The program keeps running if no node responds. If it fails without having been asked to stop,
@@ -93,7 +103,7 @@ def run(
     from artemis.api.cli.wrapper.readiness import Readiness, program_port
     from artemis.api.cli.wrapper.registered import RegisteredProcess
     from artemis.api.cli.wrapper.relay import SignalRelay
-    from artemis.client import Check, Instance
+    from artemis.client import Check
 
     if leftovers is not None and not primary:
         raise CommandError("--leftovers requires --primary: without a lock, they are left running", EXIT_USAGE)
@@ -112,7 +122,10 @@ def run(
         raise CommandError("--check needs --port, or an address of its own such as tcp=HOST:PORT", EXIT_USAGE)
     ttl_ms = round(ttl * 1000)
     described = Instance(**fields)
-    port = program_port(described, listen_port, servers(), is_ip_detected=not given["ip"] and given["url"] is None)
+    is_ip_detected = not given["ip"] and given["url"] is None
+    if not instance and has_address and not is_ip_detected:
+        described = described.replace(instance_id=_id_with_address(described))
+    port = program_port(described, listen_port, servers(), is_ip_detected=is_ip_detected)
     announce = partial(
         announce_replacement, permanent_instance(service, described.instance_id, described.region_id or "")
     )
@@ -136,6 +149,16 @@ def run(
                 )
                 code = process.wait(readiness)
         return signals.finish(code)
+
+
+def _id_with_address(instance: Instance) -> str:
+    """The default id for a given address. One machine may run programs at several addresses with the same port."""
+    endpoint = endpoint_of(instance)
+    if endpoint is None:  # such as a Unix socket. The URL may contain a password, so it is not shown
+        address, port = f"{crc32(os.fsencode(instance.url or '')):08x}", instance.port
+    else:
+        address, _, port, _ = endpoint
+    return f"{socket.gethostname()}-{address}-{port}"
 
 
 def _require_published_port(port: int | None, url: str | None) -> None:

@@ -1,4 +1,4 @@
-"""Warns if the program of ``artemis run`` accepts connections on loopback, but not at its registered address."""
+"""Warns if nothing seems to forward calls from the registered address to the port of ``artemis run --listen-port``."""
 
 from __future__ import annotations
 
@@ -30,13 +30,18 @@ def warn_if_refused(instance: Instance, open_ip: str, open_port: int) -> None:
     )
 
 
+def listen_advice(ip: str, port: int) -> str:
+    """Say where a program has to listen to be reached at ``ip``."""
+    wanted = ip if ip_address(ip).is_loopback else _wildcard(ip)  # do not advise exposing a local service
+    return f"make the program listen on {address_of(wanted, port)}"
+
+
 def _remedy(ip: str, port: int, open_ip: str, open_port: int) -> str:
-    is_local_service = ip_address(ip).is_loopback
-    wanted = ip if is_local_service else _wildcard(ip)  # do not advise exposing a local service
-    listen = f"make the program listen on {address_of(wanted, open_port)}"
+    listen = listen_advice(ip, open_port)
     if port == open_port:
         return listen
     publish = f"pass --ip with the address at which port {port} is published"
+    is_local_service = ip_address(ip).is_loopback
     if is_local_service or _has_listener(ip, open_port, open_ip):
         return publish
     # Once the user passes --ip, this check no longer runs. So also say now that the program listens on loopback.

@@ -38,16 +38,37 @@ def final_messages(container):
         ("--port 8000 -- gunicorn web:app", REGISTRY, "listen on 0.0.0.0:8000"),
         ("--port 8000 --primary -- ./server ::1", REGISTRY, "listen on 0.0.0.0:8000"),
         ("--port 8000 -- ./server 0.0.0.0", IPV6, "listen on [::]:8000"),
-        ("--port 18000 --listen-port 8000 -- ./server", REGISTRY, "port 18000 is published."),
-        ("--port 18000 --listen-port 8000 -- ./server 127.0.0.1", REGISTRY, "and make the program listen on 0.0.0.0"),
+        ("--port 8000 --ip {ip} -- ./server 127.0.0.1", REGISTRY, "listen on 0.0.0.0:8000"),
+        ("--url http://{ip}:8000/ -- ./server 127.0.0.1", REGISTRY, "listen on 0.0.0.0:8000"),
         repetition("--port 8000 -- ./server ::", REGISTRY, "listen on 0.0.0.0:8000"),
         repetition("--port 8000 -- ./server :: 127.0.0.1", REGISTRY, "listen on 0.0.0.0:8000"),
         repetition("--port 8000 -- ./server dual=::ffff:127.0.0.1", REGISTRY, "listen on 0.0.0.0:8000"),
         repetition("--port 8000 -- ./server ::1", IPV6, "listen on [::]:8000"),
     ],
 )
-def test_a_detected_address_that_refuses_is_listed_with_one_warning(site, arguments, servers, remedy):
-    container = site.run(f"artemis run orders {arguments}", servers=servers)
+def test_an_own_address_that_refuses_is_not_listed(site, arguments, servers, remedy):
+    ip = site.network.new_address()
+    container = site.run(f"artemis run orders {arguments.format(ip=ip)}", servers=servers, at=ip)
+    until(lambda: "is not listed, because" in container.log)
+    assert site.listed() == []
+    (message,) = final_messages(container)
+    assert remedy in message
+    assert "--listen-port 8000" in message
+
+
+def test_an_own_address_is_listed_once_a_proxy_accepts_there(site):
+    ip = site.network.new_address()
+    container = site.run("artemis run orders --port 8000 -- ./server 127.0.0.1", at=ip)
+    until(lambda: "is not listed, because" in container.log)
+    site.serve(f"./proxy {ip} 8000 127.0.0.1", at=ip)
+    assert site.network.request(site.until_listed()).status_code == 200
+
+
+@pytest.mark.parametrize(
+    ("host", "remedy"), [("", "port 18000 is published."), ("127.0.0.1", "and make the program listen on 0.0.0.0")]
+)
+def test_with_listen_port_a_detected_address_that_refuses_is_listed_with_one_warning(site, host, remedy):
+    container = site.run(f"artemis run orders --port 18000 --listen-port 8000 -- ./server {host}")
     url = site.until_listed()
     with pytest.raises(httpx.ConnectError):
         site.network.request(url)
@@ -74,8 +95,8 @@ def test_a_reachable_program_gets_no_message_and_only_one_probe(site, hosts, ser
     assert final_messages(container) == []
 
 
-@pytest.mark.parametrize("option", ["--ip {ip}", "--url http://{ip}:8000/", repetition("--quiet")])
-def test_a_given_address_is_not_questioned(site, option):
+@pytest.mark.parametrize("option", ["--ip {ip} --listen-port 8000", f"--ip {MACHINE}", f"--url http://{MACHINE}:8000/"])
+def test_a_given_address_of_a_proxy_or_another_machine_is_not_questioned(site, option):
     ip = site.network.new_address()
     container = site.run(f"artemis run orders --port 8000 {option.format(ip=ip)} -- ./server 127.0.0.1", at=ip)
     site.until_listed()
@@ -90,7 +111,7 @@ def test_a_program_on_loopback_behind_a_sidecar_gets_no_message(site):
 
 
 def test_the_warning_explains_a_check_that_never_passes(site):
-    container = site.run("artemis run orders --port 8000 --check tcp -- ./server 127.0.0.1")
+    container = site.run("artemis run orders --port 8000 --listen-port 8000 --check tcp -- ./server 127.0.0.1")
     until(site.checks)
     assert site.listed() == []
     (message,) = final_messages(container)
@@ -99,7 +120,7 @@ def test_the_warning_explains_a_check_that_never_passes(site):
 
 @pytest.mark.parametrize("redirection", ["2>/dev/full", repetition("2>&-")])
 def test_a_message_that_cannot_be_written_does_not_stop_the_program(site, redirection):
-    site.run(f"sh -c 'exec artemis run orders --port 8000 -- ./server 127.0.0.1 {redirection}'")
+    site.run(f"sh -c 'exec artemis run orders --port 8000 --listen-port 8000 -- ./server 127.0.0.1 {redirection}'")
     site.until_listed()
 
 

@@ -13,6 +13,7 @@ import click
 import pytest
 
 from artemis.api.cli import api_client, changes, tools
+from artemis.api.cli.commands import register
 from artemis.api.cli.commands.history import past_time
 from artemis.api.cli.commands.member import healthiest_follower
 from artemis.client import Instance, Machine, Zone
@@ -287,10 +288,49 @@ def test_a_default_id_does_not_silently_replace_another_instance(artemis) -> Non
         assert artemis("register db --url postgres://10.0.0.9:5432/").err == ""
     other = "register db --url postgres://10.0.0.8:5432/"
     refused = artemis(other)
-    assert (refused.code, "the instance at postgres://10.0.0.9:" in refused.err) == (1, True)
+    assert (refused.code, "the instance at 10.0.0.9:5432 " in refused.err) == (1, True)
     assert "10.0.0.8" not in artemis("instances db").out
     assert artemis(f"{other} --force").code == 0
     assert "10.0.0.9" not in artemis("instances db").out
+
+
+SPELLINGS = [
+    ["--url pg://10.0.0.8:5432/", "--url pg://ann:new@10.0.0.8:5432/ --tag a", "--ip 10.0.0.8 --port 5432"],
+    ["--url pg://10.0.0.9:5432/", "--ip 10.0.0.9 --port 5432"],
+    ["--url pg://[fd00::8]:5432/", "--ip fd00:0::8 --port 5432"],
+    ["--url pg://db.test:5432/", "--url pg://DB.test.:5432/", "--ip db.test --port 5432"],
+    ["--url pg://db.test:5432/ --ip 10.0.0.8"],
+    ["--url pg://db.test:5432/ --ip 10.0.0.9"],
+    ["--url unix:///run/a.sock --port 5432"],
+    ["--url unix:///run/b.sock --port 5432"],
+]
+"""Each list has the ways to write one address."""
+
+
+@pytest.mark.parametrize("same", SPELLINGS, ids=lambda same: same[0])
+def test_a_default_id_is_replaced_exactly_at_the_same_address(artemis, same) -> None:
+    assert artemis(f"register db {same[0]}").code == 0
+    for spellings in SPELLINGS:
+        for options in spellings:
+            assert artemis(f"register db {options}").code == (0 if spellings is same else 1), options
+    assert artemis(f"register db --region eu {SPELLINGS[1][0]}").code == 0
+
+
+@pytest.mark.parametrize(("ip", "code"), [("10.0.0.8", 0), ("10.0.0.9", 1)])
+def test_a_default_id_that_is_taken_after_the_check_is_not_replaced(artemis, monkeypatch, ip, code) -> None:
+    artemis("register db --ip 10.0.0.8 --port 5432")
+    reads = iter([lambda *_, **__: {"instances": []}, register.read])
+    monkeypatch.setattr(register, "read", lambda *path, **query: next(reads)(*path, **query))
+    assert artemis(f"register db --ip {ip} --port 5432 --request-id r").code == code
+    assert "10.0.0.8" in artemis("instances db").out
+
+
+def test_a_registration_with_a_default_id_can_be_retried(artemis) -> None:
+    command = "register db --ip 10.0.0.8 --port 5432 --request-id"
+    created, replaced = artemis(f"{command} first"), artemis(f"{command} second")
+    assert (created.code, replaced.code, created == replaced) == (0, 0, False)
+    assert (artemis(f"{command} first"), artemis(f"{command} second")) == (created, replaced)
+    assert artemis(f"{command} first --tag other").code != 0
 
 
 @pytest.mark.parametrize(("typed", "shown"), [("90s", "90s"), ("36h", "36h"), ("1h30m", "90m"), ("1.001", "1001ms")])
