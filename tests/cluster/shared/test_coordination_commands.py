@@ -12,6 +12,7 @@ import pytest
 
 from artemis.api.cli import tools
 from artemis.client import Instance
+from jepsen_lite.cluster import free_ports
 from jepsen_lite.waiting import until
 from tests.support.processes import is_running
 from tests.support.wrapped_programs import ARTEMIS, pid_in
@@ -199,3 +200,22 @@ def test_an_invalid_export_changes_nothing(artemis, client, tmp_path, row):
     (tmp_path / "keys.json").write_text(json.dumps([{"key": "import/first", "value": "eA=="}, row]))
     code, _, error = artemis("kv", "import", tmp_path / "keys.json")
     assert (code, "entry 2" in error, client.keys.list("import/")) == (2, True, ())
+
+
+@pytest.mark.slow
+@pytest.mark.needs(address="127.0.0.9")
+def test_programs_at_two_addresses_with_one_port_are_two_instances(start, client, service):
+    (port,) = free_ports(1)
+    server = f"import socket, sys; s = socket.create_server((sys.argv[1], {port})); [s.accept() for _ in range(100)]"
+    wrappers = {}
+    for ip, options in ("127.0.0.8", f"--ip=127.0.0.8 --port={port}"), ("127.0.0.9", f"--url=tcp://127.0.0.9:{port}"):
+        wrappers[ip] = start("run", service, *options.split(), "--drain=0", "--", sys.executable, "-c", server, ip)
+    try:
+        until(lambda: {each.ip for each in client.lookup(service).instances}, equals=set(wrappers))
+        wrappers["127.0.0.9"].terminate()
+        wrappers["127.0.0.9"].wait(60)
+        assert [each.ip for each in client.lookup(service).instances] == ["127.0.0.8"]
+    finally:
+        for wrapper in wrappers.values():
+            wrapper.terminate()
+            wrapper.wait(60)
