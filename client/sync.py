@@ -246,7 +246,7 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
     def follow(self, service_id: str, *, any_status: bool = False) -> ServiceView:
         """Cache the instances of a service and keep them up to date until the client is closed.
 
-        All followed services share one watch. Returns when a node has responded or, during an outage, within
+        Followed services share their watch. Returns when a node has responded or, during an outage, within
         ``policy.budget_s`` with what is cached. ``any_status`` includes instances whose status is not ``up``.
 
         Raises ``InvalidInput``.

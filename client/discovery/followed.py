@@ -67,8 +67,8 @@ class FollowedServices:
                 if is_first and self._connection.can_stream:
                     # Applications follow several services in a row. Delay the stream, because each added service would
                     # have to reopen it.
-                    shard.cache.postpone(now, REQUEST_INTERVAL_S_MIN)
-                shard.follower.refresh_request(may_wait=shard.cache.poll_deadline <= now + FIRST_WAIT_S)
+                    shard.cursor.postpone(now, REQUEST_INTERVAL_S_MIN)
+                shard.follower.refresh_request(may_wait=shard.cursor.poll_deadline <= now + FIRST_WAIT_S)
         await self._shards.of(cached).follower.catch_up()
 
     async def reload(self, connection: Connection) -> None:
@@ -90,7 +90,7 @@ class FollowedServices:
         with self._runtime.lock:
             now = self._runtime.clock()
             is_due = now > cached.confirmed_at + FRESH_S and now > cached.rechecked_at + WAIT_S
-            if is_due and self._shards.of(cached).cache.last_error is None:
+            if is_due and self._shards.of(cached).cursor.last_error is None:
                 cached.rechecked_at = now
                 cached.is_initialized = False
         (await self.follow(cached.service_id, any_status=False)).release()
@@ -109,20 +109,20 @@ class FollowedServices:
         try:
             if self._disk_cache is not None and cached.revision is None:
                 await runtime.run_file_io(partial(self._disk_cache.load, cached, runtime.clock()))
-            cache = self._shards.of(cached).cache
-            if cache.last_error is None:
-                await self._read(cache, cached, "linearizable")
+            cursor = self._shards.of(cached).cursor
+            if cursor.last_error is None:
+                await self._read(cursor, cached, "linearizable")
             if cached.revision is None and cached.denial is None:
-                await self._read(cache, cached, "stale")
+                await self._read(cursor, cached, "stale")
             cached.is_initialized = True
         finally:
             cached.first_read = None
             first_read.set()
 
-    async def _read(self, cache: ServiceCache, cached: CachedService, consistency: Consistency) -> None:
-        request = cache.read_request([cached], consistency)
+    async def _read(self, cursor: ServiceCache, cached: CachedService, consistency: Consistency) -> None:
+        request = cursor.read_request([cached], consistency)
         try:
-            services = await Watch(self._connection, cache).send(request)
+            services = await Watch(self._connection, cursor).send(request)
         except Exception as exc:
             if raised_by_signal_handler(exc):
                 raise

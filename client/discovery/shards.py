@@ -43,22 +43,22 @@ class Shard:
     ) -> None:
         self._connection = connection
         self._suspension = StreamSuspension()
-        self.cache = ServiceCache(calls, partial(split, self))
+        self.cursor = ServiceCache(calls, partial(split, self))
         self.follower = Follower(
             connection,
-            self.cache,
+            self.cursor,
             on_confirmed,
             name="feed",
             what="the watch of the followed services",
             new_watch=self._new_watch,
         )
-        connection.runtime.on_reset(self.cache.on_reset)
+        connection.runtime.on_reset(self.cursor.on_reset)
 
     def _new_watch(self) -> Watch[Sequence[CachedService]]:
-        self.cache.reset_poll_wait(self._connection.runtime.clock())
+        self.cursor.reset_poll_wait(self._connection.runtime.clock())
         if self._connection.can_stream:
-            return StreamedWatch(self._connection, self.cache, self._suspension)
-        return Watch(self._connection, self.cache)
+            return StreamedWatch(self._connection, self.cursor, self._suspension)
+        return Watch(self._connection, self.cursor)
 
 
 class Shards:
@@ -92,7 +92,7 @@ class Shards:
 
         cached = CachedService(service_id)
         room = WATCHED_CHARACTERS_MAX - watched_characters(cached.name)
-        is_full = len(self._shards) >= SHARDS_MAX and self._shortest().cache.url_characters > room
+        is_full = len(self._shards) >= SHARDS_MAX and self._shortest().cursor.url_characters > room
         if is_full or room < len(SERVICES_PARAMETER):
             raise InvalidInput("service_id", f"does not fit into the {WATCHED_CHARACTERS_MAX} characters of a watch")
         if len(self._services) >= FOLLOWED_SERVICES_MAX:
@@ -100,21 +100,21 @@ class Shards:
 
         # If the eviction has emptied a shard, this fills it again.
         shard = self._shortest()
-        if shard.cache.url_characters > room:
+        if shard.cursor.url_characters > room:
             shard = self._add_shard()
         self._assign(cached, shard)
         self._services[cached.name] = cached
         return cached
 
     def _shortest(self) -> Shard:
-        return min(self._shards, key=lambda shard: shard.cache.url_characters)
+        return min(self._shards, key=lambda shard: shard.cursor.url_characters)
 
     def _add_shard(self) -> Shard:
         self._shards.append(self._new_shard())
         return self._shards[-1]
 
     def _assign(self, cached: CachedService, shard: Shard) -> None:
-        shard.cache.add(cached)
+        shard.cursor.add(cached)
         cached.shard_index = self._shards.index(shard)
 
     def _evict_for(self, service_id: str) -> None:
@@ -124,18 +124,18 @@ class Shards:
             rule = f"{service_id!r} is one too many: a client follows up to {FOLLOWED_SERVICES_MAX}"
             raise InvalidInput("service_id", rule)
         evicted.usage.is_evicted = True
-        self.of(evicted).cache.remove(evicted)
+        self.of(evicted).cursor.remove(evicted)
         del self._services[evicted.name]
 
     def _split(self, shard: Shard) -> bool:
         """Move half of the services of ``shard``, whose URL is too long, to a new one. False if that is impossible."""
-        if len(self._shards) >= SHARDS_MAX or len(shard.cache) < 2:
+        if len(self._shards) >= SHARDS_MAX or len(shard.cursor) < 2:
             return False
-        logger.info("a watch of %d services is refused as too long, and is split in two", len(shard.cache))
+        logger.info("a watch of %d services is refused as too long, and is split in two", len(shard.cursor))
         added = self._add_shard()
-        moved = sorted(shard.cache.services(), key=lambda cached: len(cached.name))[::2]
+        moved = sorted(shard.cursor.services(), key=lambda cached: len(cached.name))[::2]
         for cached in moved:
-            shard.cache.remove(cached)
+            shard.cursor.remove(cached)
             self._assign(cached, added)
         added.follower.ensure_running()
         return True

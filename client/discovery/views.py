@@ -164,7 +164,7 @@ class ServiceView:
         if service.denial is not None:
             return f"service {service.service_id!r} cannot be read: {service.denial}"
         if service.revision is None:
-            why = self._shard_of(service).cache.last_error or "no node has responded yet"
+            why = self._shard_of(service).cursor.last_error or "no node has responded yet"
             return f"nothing is known of service {service.service_id!r}: {why}"
         seen = f"as of revision {service.revision}, {self._age_s:.0f} s ago"
         statuses = Counter(instance.status for instance in service.balancer.by_key.values())

@@ -85,8 +85,8 @@ def test_all_views_of_a_client_share_one_watch(app: App, cluster: PollingCluster
 def test_a_long_poll_does_not_delay_the_changes_of_a_new_service(app: App, cluster: PollingCluster) -> None:
     app.follow("orders")
     with app.client._parts.runtime.lock:
-        app.client._parts.followed._shards._shards[0].cache._wait_s = 3_600.0  # the next poll outlasts the test
-    app.until(lambda: app.client._parts.followed._shards._shards[0].cache.poll_deadline > time.monotonic() + 3_000.0)
+        app.client._parts.followed._shards._shards[0].cursor._wait_s = 3_600.0  # the next poll outlasts the test
+    app.until(lambda: app.client._parts.followed._shards._shards[0].cursor.poll_deadline > time.monotonic() + 3_000.0)
     stock = app.follow("stock")
     cluster.register("stock", "s")
     app.until(lambda: ids(stock) == {"s"})

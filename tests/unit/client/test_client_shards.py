@@ -44,7 +44,7 @@ class Site:
 
     @property
     def sizes(self):
-        return [len(shard.cache) for shard in self.caller.client._parts.followed._shards._shards]
+        return [len(shard.cursor) for shard in self.caller.client._parts.followed._shards._shards]
 
 
 @pytest.fixture

@@ -149,7 +149,7 @@ def test_with_listen_port_a_detected_address_that_refuses_gets_one_warning(port,
         ("--port 80 --ip 0::1", "box-::1-80"),
         ("--url http://[::1]:80/", "box-::1-80"),
         ("--url unix:///run/a.sock", f"box-{zlib.crc32(b'unix:///run/a.sock'):08x}-0"),
-        ("--ip 127.0.0.8 --primary", f"box-{os.getpid()}"),
+        ("--ip 127.0.0.8 --primary", "box-{pid}"),
         ("--port 80 --ip 127.0.0.8 --instance a", "a"),
     ],
 )
@@ -161,7 +161,7 @@ def test_the_default_id_has_the_address_if_that_is_given(monkeypatch, options, i
     monkeypatch.setattr(readiness, "program_port", stop)
     with pytest.raises(LookupError) as raised:
         tools.main(["run", "orders", f"--server={HOST}:1", *options.split(), "--", "true"])
-    assert raised.value.args == (instance_id,)
+    assert raised.value.args == (instance_id.format(pid=os.getpid()),)
 
 
 @pytest.mark.parametrize(
