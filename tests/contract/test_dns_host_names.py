@@ -115,6 +115,27 @@ def srv(weight, address):
     return f"1 {weight} 80 {ip_address(address).packed.hex()}.addr.lab.artemis."
 
 
+@pytest.mark.parametrize(
+    ("name", "addresses", "is_local", "served"),
+    [
+        ("web1", ["127.0.1.1"], False, ["web1."]),
+        ("WEB1.example", ["127.0.0.1", "::1"], False, ["web1.example."]),
+        ("web1", ["127.0.0.2", "10.0.0.5"], False, ["10.0.0.5"]),
+        ("web1", ["127.0.1.1"], True, ["127.0.1.1"]),
+        ("web2", ["127.0.0.9"], False, ["127.0.0.9"]),
+    ],
+)
+async def test_other_machines_get_no_loopback_address_for_the_members_own_name(
+    resolver, monkeypatch, name, addresses, is_local, served
+):
+    monkeypatch.setattr(system_resolver, "gethostname", lambda: "Web1.example")
+    if not is_local:
+        monkeypatch.setattr("artemis.api.protocols.dns.server._is_loopback", lambda _: False)
+    resolver.names = {name.lower(): addresses}
+    async with serving(db=[name]) as server:
+        assert [each.lower() for each in await server.records(DB)] == served
+
+
 async def test_a_host_name_is_served_as_its_addresses(resolver):
     resolver.names = {"pg.example": ["10.0.0.5", "fd00::5"]}
     async with serving(db=["PG.example"], mixed=["10.0.0.1", "pg.example"]) as server:

@@ -6,6 +6,7 @@ import asyncio
 import socket
 import sys
 from collections import Counter
+from ipaddress import ip_address
 
 import msgspec
 import uvloop
@@ -25,6 +26,10 @@ from artemis.api.server import stderr
 from artemis.api.server.interpreter import GrowthCollector
 
 
+def _is_loopback(listener: socket.socket) -> bool:
+    return ip_address(listener.getsockname()[0]).is_loopback
+
+
 async def serve(setup: DnsServerSettings) -> None:
     """Serve DNS queries until the node closes its connection."""
     resources = ResourceLimits(client_percent=setup.client_percent, exempt=(*LOOPBACK, *setup.exempt))
@@ -41,9 +46,9 @@ async def serve(setup: DnsServerSettings) -> None:
     reader, writer = await asyncio.open_unix_connection(sock=socket.socket(fileno=setup.node_fd))
     node = NodeClient(reader, writer, report)
     zone = Zone(setup.domain, setup.region, setup.ttl_s)
-    resolver = SystemResolver(zone.contains)
-    responder = Responder(zone, node, HostNames(zone, node, resolver) if setup.resolve_hosts else None)
     udp = socket.socket(fileno=setup.udp_fd)
+    resolver = SystemResolver(zone.contains, has_remote_callers=not _is_loopback(udp))
+    responder = Responder(zone, node, HostNames(zone, node, resolver) if setup.resolve_hosts else None)
     tcp = socket.socket(fileno=setup.tcp_fd)
     handler = TcpServer(responder, policy, connections, ignored).serve
     server = await asyncio.start_server(handler, sock=tcp, limit=QUESTION_BYTES_MAX)

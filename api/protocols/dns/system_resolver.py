@@ -12,7 +12,9 @@ from collections import OrderedDict
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
+from ipaddress import ip_address
 from math import inf
+from socket import gethostname
 from time import monotonic
 
 import dns.exception
@@ -64,8 +66,9 @@ class _Group:
 class SystemResolver:
     """Looks up host names in the background, at most once at a time each."""
 
-    def __init__(self, is_in_zone: Callable[[str], bool]) -> None:
+    def __init__(self, is_in_zone: Callable[[str], bool], *, has_remote_callers: bool) -> None:
         self._is_in_zone = is_in_zone
+        self._has_remote_callers = has_remote_callers
         self._names = OrderedDict[str, Resolution]()
         """The least recently used first."""
         self._threads = asyncio.Semaphore(THREADS_MAX)
@@ -130,7 +133,7 @@ class SystemResolver:
                             await thread.done.wait()
                 await thread.done.wait()
             resolution.was_slow = thread.duration_s > SLOW_S
-            resolution.result = thread.result
+            resolution.result = _for_other_machines(name, thread.result) if self._has_remote_callers else thread.result
         except RuntimeError as exc:  # the system refuses another thread
             resolution.result = former._replace(error=str(exc))
         finally:
@@ -144,6 +147,19 @@ class SystemResolver:
         if monotonic() >= self._warned_at + WARNING_INTERVAL_S:
             self._warned_at = monotonic()
             self._warnings.append(f"DNS cannot resolve the host name {name}: {reason}")
+
+
+def _for_other_machines(name: str, found: LookupResult) -> LookupResult:
+    """Remove the loopback addresses of this machine's own name, such as the 127.0.1.1 in Debian's hosts file.
+
+    They would send each caller to itself.
+    """
+    label = name.partition(".")[0]
+    if label == "localhost" or label != gethostname().lower().partition(".")[0] or not found.addresses:
+        return found
+    addresses = tuple(each for each in found.addresses if not ip_address(each).is_loopback)
+    error = found.error if addresses else "it is the name of this machine, and resolves only to loopback here"
+    return found._replace(addresses=addresses, error=error)
 
 
 class _LookupThread:
