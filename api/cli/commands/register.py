@@ -188,7 +188,7 @@ def _addresses(fields: Mapping[str, Any]) -> set[str]:
     by_ip = by_url.replace(ip=fields.get("ip"), port=fields.get("port") or 0)
     found = set()
     for endpoint in map(endpoint_of, (by_url, by_ip)):
-        found.add(url if endpoint is None else address_of(endpoint[0].lower(), endpoint[2]))
+        found.add(url if endpoint is None else address_of(endpoint[0].lower(), endpoint[2]).removesuffix(":0"))
     return found - {""}
 
 
