@@ -37,6 +37,9 @@ class RuleHistory:
         """The weights above 0 before the rule's last change. None if they are unknown, or if it has had no others."""
         self.staged_since_rollback: set[GroupKey] = set()
         """The groups whose weight was written after their last rollback."""
+        self.last_weighted: dict[GroupKey, tuple[int, int]] = {}
+        """For each group that has had a weight: the number of the last such release, and that weight."""
+        self._releases = 0
         self._links = {link.group for link in rule.links}
         self._current = {link.group: weight for link in rule.links if (weight := fixed_weight(link.weight))}
         self._staged: Weights = {}
@@ -65,6 +68,7 @@ class RuleHistory:
     def restart(self, rule: RouteRule, by: Author) -> None:
         """Read a row about the rule itself. It may record a deletion, which the log does not tell from an update."""
         self.previous = self._change = self._last = None
+        self.last_weighted = {}
         # Java's API restores a deleted rule with its weights, but Artemis replaces them in the same request.
         links = [link for link in rule.links if by.is_java and link.group in self._links]
         self._staged = {link.group: fixed_weight(link.unreleased_weight) for link in links}
@@ -109,6 +113,8 @@ class RuleHistory:
                 self._released = dict(self._staged)
         if self._knows_released or self._released.keys() >= self._links:
             weights = {key: weight for key, weight in self._released.items() if weight}
+            self._releases += 1
+            self.last_weighted |= {key: (self._releases, weight) for key, weight in weights.items()}
             if weights != self._current:
                 self.previous = weights or self.previous
                 self._change = None

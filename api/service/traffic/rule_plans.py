@@ -42,9 +42,9 @@ class GroupWeight(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class CanaryShare(Struct, frozen=True, forbid_unknown_fields=True):
-    """The traffic share of one group. The others divide the rest in their previous ratio, or by instance count.
+    """The traffic share of one group. The others divide the rest in their previous ratio.
 
-    Groups that were rolled back get none of it.
+    If no other has a share, the rest returns to those that last had one. Groups that were rolled back get none of it.
     """
 
     group_id: Annotated[str, Meta(pattern=r"\S")]
@@ -117,10 +117,13 @@ class Planner:
             exact = self._as_canary_weights(exact)
         return _whole_numbers(exact)
 
-    def for_canary(self, wanted: CanaryShare) -> Weights:
-        """The weights that give one group a share. Raises ``Rejected`` if no other group can take the rest."""
-        name = next((key.name for key in self.groups_named(wanted.group_id)), canonical(wanted.group_id))
-        others = self._current_by_name(name) or self._sizes_by_name(self.registered, name)
+    def for_canary(self, wanted: CanaryShare, last_weighted: Mapping[GroupKey, tuple[int, int]]) -> Weights:
+        """The weights that give one group a share. Raises ``Rejected`` if no other group can take the rest.
+
+        ``last_weighted`` is that of ``RuleHistory``.
+        """
+        name = self._name_of(wanted)
+        others = self._current_by_name(name) or self._successors(name, last_weighted)
         if not others and wanted.percent < 100:
             raise self._nothing_takes_the_rest(name)
         exact = self._divide(name, wanted.percent)
@@ -129,11 +132,33 @@ class Planner:
             exact |= self._divide(other, share, skips=self.rollbacks.excludes)
         return _whole_numbers(exact)
 
+    def needs_successor(self, wanted: CanaryShare) -> bool:
+        """Whether ``wanted`` leaves a rest, while no other group has a share."""
+        return wanted.percent < 100 and not self._current_by_name(self._name_of(wanted))
+
+    def _name_of(self, wanted: CanaryShare) -> str:
+        return next((key.name for key in self.groups_named(wanted.group_id)), canonical(wanted.group_id))
+
+    def _successors(self, name: str, last_weighted: Mapping[GroupKey, tuple[int, int]]) -> Counter[str]:
+        """The groups that take requests from ``name``, which has them all, with the ratio in which they do.
+
+        Those that last had requests come first, then those that the rule knows. Any other may be an untested release.
+        """
+        registered = self._sizes_by_name(self.registered, name)
+        available = self._sizes_by_name(self._available, name)
+        sizes = Counter({each: registered[each] for each in available}) or registered
+        proven = {key: last for key, last in last_weighted.items() if key.name in sizes}
+        newest = max((release for release, _ in proven.values()), default=0)
+        weights = {key: weight for key, (release, weight) in proven.items() if release == newest}
+        known = Counter({key.name: sizes[key.name] for key in self.current if key.name in sizes})
+        return self._sizes_by_name(weights, name) or known or sizes
+
     def _nothing_takes_the_rest(self, name: str) -> Rejected:
         text = f"{shown(self._service_id)} has no instances outside group {shown(name)} to take the rest"
         rolled_back = [key.name for key in self.registered if key.name != name]
         if not rolled_back:
-            return Rejected(text)
+            drain = shlex.join(("artemis", "pull-out", self._service_id, "--group", name))
+            return Rejected(f"{text}. Start another release first, or stop all requests with: {drain}")
         command = self.command("set", rolled_back[0], "100")
         return Rejected(f"{text}, except in groups that were rolled back. To use one of them, run: {command}")
 

@@ -135,7 +135,10 @@ class RuleService:
                 raise Rejected("stage: a new rule has no weights to keep until the release; create it first")
             names = [wanted.group_id] if isinstance(wanted, CanaryShare) else [each.group_id for each in wanted]
             planner = await self._planner(call, service_id, name, rule)
-            weights = planner.for_canary(wanted) if isinstance(wanted, CanaryShare) else planner.for_groups(wanted)
+            if isinstance(wanted, CanaryShare):
+                weights = await self._for_canary(planner, rule, wanted)
+            else:
+                weights = planner.for_groups(wanted)
             warnings = await self._unknown_groups(service_id, planner, names)
             if canonical(name) == CANARY and not isinstance(wanted, CanaryShare):
                 warnings += _pooled_zones(wanted)
@@ -160,7 +163,7 @@ class RuleService:
 
         async def plan() -> _Plan:
             planner = await self._planner(call, service_id, name, self._find(service_id, name))
-            weights = planner.for_canary(CanaryShare(group_id, 100))
+            weights = planner.for_canary(CanaryShare(group_id, 100), {})
             warnings = await self._unknown_groups(service_id, planner, [group_id])
             if not force:
                 if not planner.has_available(group_id):
@@ -222,7 +225,7 @@ class RuleService:
             if not (groups := planner.groups_named(group_id)):
                 similar = await suggestion(group_id, (key.name for key in (*planner.current, *planner.registered)))
                 raise Rejected(f"group_id: {shown(service_id)} has no group {shown(group_id)}.{similar}")
-            weights = planner.for_canary(CanaryShare(group_id, 0))
+            weights = await self._for_canary(planner, rule, CanaryShare(group_id, 0))
             edits = await self.weight_edits(service_id, name, weights) + planner.rollbacks.begin(groups)
             warnings = _check_staged(planner, name, weights, is_urgent=True)
             return _Plan(keeping_out(edits, planner, weights), warnings)
@@ -360,7 +363,7 @@ class RuleService:
         else:
             summary = _summary(was, rule)
             route = next(iter(routes_of([stored], new.groups, ()).rules), None)
-            quiet = any(each.code == "no-match" for each in plan.warnings)
+            quiet = loses_all or any(each.code == "no-match" for each in plan.warnings)
             warnings += await _rule_warnings(rule, route, after, quiet=quiet)
         return RuleEffect(summary, rule, bounded(warnings), loses_all)
 
@@ -398,6 +401,11 @@ class RuleService:
                 raise Rejected(f"service_id: {shown(service_id)} {text}")
             raise Rejected(f"service_id: {await self._unknown_service(call, service_id)}")
         return planner
+
+    async def _for_canary(self, planner: Planner, rule: RouteRule | None, wanted: CanaryShare) -> Weights:
+        if rule is None or not planner.needs_successor(wanted):
+            return planner.for_canary(wanted, {})
+        return planner.for_canary(wanted, (await read_history(self._node.registry.management, rule)).last_weighted)
 
     async def _unknown_service(self, call: CallContext, service_id: str) -> str:
         return await unknown_service(self._node.registry, service_id, self._traffic.read_scope(call))
@@ -498,7 +506,7 @@ async def _rule_warnings(
 ) -> list[TrafficWarning]:
     """Warn about groups with a weight but no traffic, with traffic but no weight, and outside the rule.
 
-    ``quiet`` omits the first kind, because the caller has already warned about unknown groups.
+    ``quiet`` omits the first kind, because the caller has already warned about unknown groups or an empty service.
     """
     warnings: list[TrafficWarning] = []
     wanted, effective = _by_name(rule, "share"), _by_name(rule, "effective_share")

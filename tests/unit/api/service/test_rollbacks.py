@@ -163,8 +163,11 @@ def test_the_rest_goes_to_a_group_that_only_has_no_share_or_was_brought_back() -
     orders = Orders(v1="a", v2="a", v3="a", v4="a")
     orders.do("weigh v1=8 v2=1 v3=1", "set v2 0", "rollback v3")
     orders.lab.change("bring-back", group={"service_id": "orders", "zone_id": "a", "group_id": "v3"})
-    orders.do("set v4 100", "set v4 25")
-    assert orders.shares() == {"v1": 25, "v2": 25, "v3": 25, "v4": 25}
+    for stopped, successor in ("v1", "v3"), ("v3", "v2"):
+        orders.do("set v4 100")
+        orders.stop(stopped)
+        orders.do("set v4 25")
+        assert orders.shares() == {successor: 75, "v4": 25}
 
 
 @pytest.mark.parametrize("step", ["rollback v3", "set v3 50", "set v3 50 stage"])
@@ -306,19 +309,56 @@ def test_a_promotion_of_a_group_without_an_available_instance_takes_force() -> N
 # Three releases
 
 
+@pytest.mark.parametrize("step", ["rollback v2", "set v2 0"])
+@pytest.mark.parametrize("before", [("promote v1", "set v2 10"), ("promote v0", "promote v1"), ("weigh v1=0 v2=1",)])
+def test_requests_return_to_the_last_release_and_not_to_the_next(before, step) -> None:
+    orders = Orders(v0="ab", v1="ab", v2="ab")
+    orders.do(*before)
+    if len(before) > 1:
+        orders.do("promote v2")
+    orders.start("v3", "ab")
+    orders.do(step)
+    assert orders.shares() == {"v1": 100}
+
+
+def test_requests_go_to_a_release_without_a_history_only_if_no_other_runs() -> None:
+    orders = Orders(v1="a", v2="a")
+    orders.do("promote v1", "promote v2")
+    orders.stop("v1")
+    assert "artemis pull-out orders --group v2" in orders.refusal("rollback v2")
+    orders.start("v3", "a")
+    orders.do("rollback v2")
+    assert orders.shares() == {"v3": 100}
+
+
+def test_a_forgotten_rollback_does_not_return_with_the_next_one() -> None:
+    orders = Orders(v1="a", v2="a", v3="a")
+    orders.do("promote v1", "set v2 10", "rollback v2")
+    orders.stop("v2")
+    orders.do("promote v3")
+    orders.start("v2", "a")
+    orders.do("rollback v3")
+    assert orders.shares() == {"v1": 100}
+
+
 class Model:
     """The percentage of each group by the manual. All groups have the same number of instances."""
 
     def __init__(self):
         self.running = {"v0"}
         self.shares = {"v0": 100}
+        self.earlier = []
         self.rolled_back = set()
 
     def step(self, verb, group, percent=None):
         """Make a change, or return False if it must be refused."""
         percent = {"rollback": 0, "promote": 100}.get(verb, percent)
         others = {name: share for name, share in self.shares.items() if name != group}
-        others = others or dict.fromkeys(self.running - self.rolled_back - {group}, 1)
+        usable = self.running - self.rolled_back - {group}
+        for shares in reversed(self.earlier):
+            others = others or {name: share for name, share in shares.items() if name in usable}
+        others = others or dict.fromkeys(usable, 1)
+        self.earlier.append(self.shares)
         if not others and percent < 100:
             return False
         rest = {name: (100 - percent) * share / sum(others.values()) for name, share in others.items()}
