@@ -77,6 +77,13 @@ def test_a_target_is_known_while_it_has_an_instance_or_a_pull_out(site):
     site.run("bring-back orders c --reason r", code=2)
 
 
+@pytest.mark.parametrize("target", ["--ip 10.0.0.9", "billing z"])
+def test_a_pull_out_in_another_region_makes_its_target_known(site, target):
+    site.run(f"pull-out {target} --region eu --by ann --reason r --no-strict")
+    site.run(f"pull-out {target} --by patching --reason r")
+    assert [row["region_id"] for row in site.get("traffic")["out"]] == ["eu"]
+
+
 def test_a_retry_of_the_last_bring_back_succeeds(site):
     site.run("pull-out orders gone --reason r --no-strict")
     for _ in range(2):
@@ -123,7 +130,8 @@ def test_somebody_without_a_pull_out_ends_all(site):
     with site._connect() as client:
         for by in ("ann", "patching"):
             client.pull_out(Machine(IP), by=by, reason="r")
-        assert client.bring_back(Machine(IP), by="bob", reason="r").warnings == ()
+        warnings = client.bring_back(Machine(IP), by="bob", reason="r").warnings
+    assert [(each.code, each.text.split("'")[1]) for each in warnings] == [("ended", "ann"), ("ended", "patching")]
     assert (served(site), authors(site)) == (["a", "b"], [])
 
 

@@ -83,7 +83,10 @@ def pull_out(for_s: float | None, min_available: int | None, wait_s: float | Non
         with connect() as client:
             warn_of_expiry(client, wait_s)
     need_leader()
-    what: dict[str, object] = {kind: _located(target, params, _registered(target, params))}
+    rows = _registered(target, params)
+    if not rows and params["region"] is None:
+        rows = _standing(kind, target, params)
+    what: dict[str, object] = {kind: _located(target, params, rows)}
     if min_available is not None:
         what["min_available"] = min_available
     effect = _pull_out_when_possible(what, params, for_s, wait_s or 0)
@@ -127,10 +130,15 @@ def bring_back(**params: Any) -> None:
     """
     kind, target = _target(params)
     need_leader()
-    found = _read_all_traffic(params["service"])
-    standing = [row for row in found["out"] if row["target"] == kind and _matches(row, target)]
-    what = {kind: _located(target, params, standing or _registered(target, params))}
+    what = {kind: _located(target, params, _standing(kind, target, params) or _registered(target, params))}
     change_traffic("bring-back", what, params, done="brought back", name=_name(params))
+
+
+def _standing(kind: str, target: Row, params: Row) -> list[Row]:
+    """Return the pull-outs of a target, in any region."""
+    return [
+        row for row in _read_all_traffic(params["service"])["out"] if row["target"] == kind and _matches(row, target)
+    ]
 
 
 def _read_all_traffic(service: str | None) -> dict[str, Any]:

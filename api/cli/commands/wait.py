@@ -60,7 +60,8 @@ def wait(service: str, count: int, group: str | None) -> None:
             elif up >= count:
                 # A view does not tell which instances are held, so ask for them before reporting success.
                 try:
-                    up = _count(view, group, _held(client, service))
+                    if held := _held(client, service):
+                        up = _count(view, group, held)
                 except Unavailable as exc:
                     up, cause = None, exc.message
                 if up is not None and up >= count:

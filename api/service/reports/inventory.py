@@ -328,6 +328,10 @@ class InventoryService:
         return found
 
     def _matches(self, record: Record, wanted: InstanceFilter) -> bool:
+        if wanted.health == "held":  # decided first, because ``artemis wait`` asks, and it needs no decoding
+            view = self._node.registry.whole_service(record.place.service_id)
+            if view is None or record.lease_id not in view.held:
+                return False
         instance, management = record.instance, self._node.registry.management
         if wanted.region_id is not None and wanted.region_id not in management.regions_of(instance):
             return False

@@ -35,6 +35,7 @@ WarningCode = Literal[
     "still-out",
     "already-out",
     "replaced",
+    "ended",
     "not-out",
     "empty-group",
     "unrouted",

@@ -17,6 +17,7 @@ from artemis.management.edits import End
 from artemis.management.model import PULL_OUT, Author, Target, TrafficOperation
 from artemis.management.operations import is_selected
 from artemis.management.part import owner_of
+from artemis.model import canonical
 from artemis.nodes.migration import NODE_MAINTENANCE
 from artemis.nodes.sweep import SERVICE_MAINTENANCE
 from artemis.registry import Registry
@@ -69,12 +70,26 @@ def still_out(target: Target, staying: Sequence[TrafficOperation]) -> Iterator[T
         if each.name in _MAINTENANCE:
             cause = "it is in Consul's maintenance mode"
         else:
-            cause = f"{_author(each)} has pulled it out for {shown(each.by.reason or each.name)}"
+            cause = f"{_author(each)} has pulled it out for {_reason(each)}"
         yield TrafficWarning("still-out", f"The {describe(target)} is still out: {cause}.")
 
 
+def ended_for_others(standing: Sequence[TrafficOperation], by: Author) -> list[TrafficWarning]:
+    """A warning for each of the ``standing`` pull-outs, all of which a bring-back ends, that is not its author's."""
+    return [
+        TrafficWarning("ended", f"This ends the pull-out by {_author(each)} for {_reason(each)}.")
+        for each in standing
+        if canonical(each.by.operator_id) != canonical(by.operator_id)
+    ]
+
+
 def _author(operation: TrafficOperation) -> str:
-    return shown(operation.by.operator_id) + actor_suffix(operation.by.actor)
+    by = operation.by
+    return (shown(by.operator_id) if by.operator_id else "somebody") + actor_suffix(by.actor)
+
+
+def _reason(operation: TrafficOperation) -> str:
+    return shown(operation.by.reason or operation.name)
 
 
 async def locate_machine(
@@ -100,15 +115,14 @@ async def locate_machine(
 
 
 async def _regions_of_machine(registry: Registry, address: str, *, out: bool) -> list[str]:
-    """The regions in which an address has instances. A bring-back looks for the regions of its pull-outs first."""
-    management, regions = registry.management, set[str]()
-    if not out:
-        async for chunk in slices(list(management.operations.regions)):
-            regions.update(each for each in chunk if Target("server", each, name=address) in management.operations)
-    if not regions:
-        async for records in slices(registry.candidates(Target("server", "", name=address)), MEDIUM_BATCH_SIZE):
-            own = [each for each in records if each.source == "own" and machine_of(each.instance) == address]
-            regions.update(each.key.region_id for each in own)
+    """The regions of the instances at an address, or else of its pull-outs. A bring-back prefers the latter."""
+    management, stored, registered = registry.management, set[str](), set[str]()
+    async for chunk in slices(list(management.operations.regions)):
+        stored.update(each for each in chunk if Target("server", each, name=address) in management.operations)
+    async for records in slices(registry.candidates(Target("server", "", name=address)), MEDIUM_BATCH_SIZE):
+        own = [each for each in records if each.source == "own" and machine_of(each.instance) == address]
+        registered.update(each.key.region_id for each in own)
+    regions = (registered or stored) if out else (stored or registered)
     if "" in regions and len(management.home_regions) == 1:  # a missing region is that of the members
         regions = {each or management.home_regions[0] for each in regions}
     return sorted(regions)

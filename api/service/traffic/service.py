@@ -31,6 +31,7 @@ from artemis.api.service.traffic.effects import Effect, TrafficWarning, bounded,
 from artemis.api.service.traffic.minimum import check_minimum
 from artemis.api.service.traffic.pull_outs import (
     check_replacement,
+    ended_for_others,
     locate_machine,
     operations_on,
     plan_bring_back,
@@ -152,8 +153,8 @@ class TrafficService:
             warnings = [] if is_retry else check_replacement(registry, target, by, duration_ms)
             command = _pull_out_command(target, by, PULL_OUT, duration_ms)
         else:
-            warnings = []
             ends, staying = plan_bring_back(target, standing, by)
+            warnings = [] if is_retry else ended_for_others([each for each in standing if each not in staying], by)
             command = Manage(ends, by)
         if min_available is not None:
             conditional = ManageWithMinimum(command, target, min_available)
@@ -169,7 +170,9 @@ class TrafficService:
             staying = operations_on(registry, target)
         is_out = out or bool(staying)
         effect = await measure(registry, self._filters, target, self.read_scope(call), was_out=was_out, is_out=is_out)
-        return replace(effect, warnings=bounded(still_out(target, staying) if staying else warnings + effect.warnings))
+        return replace(
+            effect, warnings=bounded([*warnings, *(still_out(target, staying) if staying else effect.warnings)])
+        )
 
     def authorize(self, call: CallContext, service_id: str) -> None:
         """Raise ``PermissionDenied`` if the caller's token is limited to other services."""
