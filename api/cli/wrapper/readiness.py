@@ -46,8 +46,8 @@ def program_port(
     hosts = list(LOOPBACK)
     ip = instance.ip or ""
     if listen_port is None:
-        if (endpoint := endpoint_of(instance)) and endpoint[2] and (own_ips := _own_ips(endpoint[0], instance)):
-            return ProgramPort(endpoint[2], own_ips, is_registered_address=True)
+        if instance.port and (own_ips := _own_ips(instance)):
+            return ProgramPort(instance.port, own_ips, is_registered_address=True)
         return ProgramPort(instance.port or 0, [*hosts, ip])
     if ip not in hosts and is_local_ip(ip):
         hosts.append(ip)
@@ -58,10 +58,13 @@ def program_port(
     return ProgramPort(listen_port, hosts, has_doubtful_ip=is_ip_detected)
 
 
-def _own_ips(host: str, instance: Instance) -> list[str]:
-    """The IP addresses of this machine that the ``host`` of ``instance`` stands for. This may resolve a name."""
+def _own_ips(instance: Instance) -> list[str]:
+    """The IP addresses of this machine that the host of ``instance`` stands for. This may resolve a host name."""
+    endpoint = endpoint_of(instance)
+    if endpoint is None:
+        return []
     try:
-        found = socket.getaddrinfo(with_final_dot(host, instance), None, type=socket.SOCK_STREAM)
+        found = socket.getaddrinfo(with_final_dot(endpoint[0], instance), None, type=socket.SOCK_STREAM)
     except OSError:
         return []
     return [ip for ip in dict.fromkeys(str(address[0]) for *_, address in found) if is_local_ip(ip)]

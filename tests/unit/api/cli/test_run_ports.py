@@ -47,12 +47,6 @@ def waiting_for(port, *, listen_port=None, ip=HOST, url=None, is_ip_detected=Fal
     return readiness.Readiness(instance, ["server"], where)
 
 
-@pytest.mark.parametrize(("url", "awaited"), [(f"http://{HOST}/", 80), (f"job://{HOST}/", 0), ("http://192.0.2.1/", 0)])
-def test_a_url_of_this_machine_has_the_port_of_its_scheme(url, awaited):
-    instance = Instance(service_id="orders", instance_id="a", url=url)
-    assert readiness.program_port(instance, None, [], is_ip_detected=False).number == awaited
-
-
 def test_a_closed_port_is_reported_once_after_30_seconds(clock, port, capsys):
     waiting = waiting_for(port)
     for now, count in ((29.9, 0), (30, 1), (30.1, 0), (600, 0)):
