@@ -416,7 +416,10 @@ class Writer:
                 groups = [{"group_id": "blue", "weight": weight}, {"group_id": "red", "weight": 1}]
                 self.send("POST", "/api/rules/set", named | {"groups": groups})
             self.send("POST", "/api/rules/rollback", named)
-        self.send("POST", "/api/rules/delete", {"service_id": name, "rule": "gone"} | BY)
+        gone = {"service_id": name, "rule": "gone"} | BY
+        if self.node.installation.has_command("canary promote"):
+            self.send("POST", "/api/rules/promote", gone | {"group_id": "red"})
+        self.send("POST", "/api/rules/delete", gone)
 
     def coordination(self, service):
         def post(path, **body):

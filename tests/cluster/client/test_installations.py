@@ -29,7 +29,7 @@ SCRIPT = """
 0 status
 0 register orders o1 --url {node} --group stable --permanent
 0 register orders o2 --url {node} --group next --permanent --check tcp
-0 wait orders --count 2
+0 wait orders --group next
 0 services
 0 instances orders
 0 machines
@@ -45,6 +45,7 @@ SCRIPT = """
 0 pull-out orders o1 --reason test
 0 bring-back orders o1 --reason test
 0 canary set orders next 10 --reason test
+0 canary promote orders next --reason test
 0 canary rollback orders next --reason test
 0 rule set orders colors stable=3 next=1 --reason test
 0 rule set orders colors stable=1 next=1 --reason test
