@@ -224,6 +224,18 @@ def test_wait_does_not_count_held_instances(site, silent):
     site.run("wait web")
 
 
+def test_a_canary_without_a_share_does_not_count_while_held_instances_get_the_requests(site):
+    stable = [at(f"silent-{number}", number + 1, group_id="stable", lease_ttl_ms=20_000) for number in range(60)]
+    site.post("registry/register", instances=[*stable, at("n1", 81, group_id="next"), at("n2", 82, group_id="next")])
+    site.run("canary set web next 0 --reason r")
+    site.wait(10_000)
+    site.post("registry/heartbeat", instance_keys=list(map(key_fields, stable)))
+    site.wait(21_000)
+    held = next(name for name in site.lookup("web") if name.startswith("silent"))
+    assert "'web' would keep 0" in site.refused(f"pull-out web {held} --reason r --min-available 1", code=1)
+    site.run("pull-out web n1 --reason r --min-available 2")
+
+
 def key_fields(instance):
     return {name: instance[name] for name in ("region_id", "service_id", "instance_id")}
 

@@ -98,25 +98,6 @@ class TrafficService:
             raise InvalidInput("until", f"must be a time within the next 366 days, in milliseconds, not {until_ms}")
         return duration_ms
 
-    async def pull_out(
-        self,
-        call: CallContext,
-        target: Target,
-        by: Author,
-        *,
-        operation: str = PULL_OUT,
-        duration_ms: int | None = None,
-        request: object = None,
-    ) -> int:
-        """Take a target out of traffic, and return the revision. A pull-out is never rejected for its cost."""
-        return await self._commit(call, _pull_out_command(target, by, operation, duration_ms), request)
-
-    async def bring_back(
-        self, call: CallContext, target: Target, by: Author, *, operation: str | None = None, request: object = None
-    ) -> int:
-        """End the target's pull-out named ``operation``, or all its pull-outs if None, and return the revision."""
-        return await self._commit(call, Manage((End(target, operation),), by), request)
-
     async def change(
         self,
         call: CallContext,
@@ -131,7 +112,8 @@ class TrafficService:
         """Pull a target out or bring it back, and report what that changes for clients.
 
         Unless the request ``names_region``, a machine is taken to be in the region of its instances. A pull-out raises
-        ``BelowMinimum`` if a service would lose an instance and keep fewer than ``min_available``.
+        ``BelowMinimum`` if a service would lose an instance and keep fewer than ``min_available``. It is never
+        rejected for its cost.
         """
         self._authorize_target(call, target)  # also in a dry run
         await self.prepare(call, intent)
@@ -151,7 +133,7 @@ class TrafficService:
         staying: list[TrafficOperation] = []
         if out:
             warnings = [] if is_retry else check_replacement(registry, target, by, duration_ms)
-            command = _pull_out_command(target, by, PULL_OUT, duration_ms)
+            command = _pull_out_command(target, by, duration_ms)
         else:
             ends, staying = plan_bring_back(target, standing, by)
             warnings = [] if is_retry else ended_for_others([each for each in standing if each not in staying], by)
@@ -372,8 +354,8 @@ class TrafficService:
         return await wait_for_sweep(node, call.deadline)
 
 
-def _pull_out_command(target: Target, by: Author, operation: str, duration_ms: int | None) -> Manage:
-    edits: list[Edit] = [Begin(target, operation, duration_ms)]
+def _pull_out_command(target: Target, by: Author, duration_ms: int | None) -> Manage:
+    edits: list[Edit] = [Begin(target, PULL_OUT, duration_ms)]
     if target.kind == "group":
         # A group can be pulled out only if it exists, so create it if necessary.
         key = GroupKey(target.service_id, target.region_id, target.zone_id, target.name)

@@ -14,6 +14,7 @@ from artemis.api.service.context import CallContext, Deadline
 from artemis.api.service.errors import PermissionDenied, Unauthenticated
 from artemis.api.service.events.matching import HistoryQuery
 from artemis.api.service.reports.inventory import InventoryQuery
+from artemis.api.service.traffic.service import Intent
 from artemis.api.service.validation import EUREKA_FIELDS, WritePolicy
 from artemis.api.service.writes.commit import commit, optimistic, update
 from artemis.catalog.commands import InstanceIs, Register, Registration, Renew
@@ -151,7 +152,7 @@ async def test_a_pull_out_shows_in_lookups_watches_and_reports():
     since = await layer.watches.wait_for_revision("now", Deadline(1_000))
     by = layer.traffic.author(call(), "ann", "a test")
     with layer.watches.subscribe(since, frozenset(["orders"]), None, reloads=False) as watch:
-        await layer.traffic.pull_out(call(), target, by)
+        await layer.traffic.change(call(), target, Intent(by), out=True, names_region=True)
         assert [(change.type, change.key) for change in (await watch.next(0)).changes] == [("delete", KEY)]
     assert await listed(layer) == ["i2", "i3"]
     [summary], _ = await layer.inventory.services(InventoryQuery(10))
@@ -160,7 +161,7 @@ async def test_a_pull_out_shows_in_lookups_watches_and_reports():
     assert {row.event.event for row in history.rows} == {"registered", "pull-out", "pulled-out"}
     findings = await layer.reports.diagnosis(None, None, None, dns_resolves_hosts=False).of_instance("Orders", "I1")
     assert [finding.code for finding in findings] == ["pulled-out"]
-    await layer.traffic.bring_back(call(), target, by)
+    await layer.traffic.change(call(), target, Intent(by), out=False, names_region=True)
     assert await listed(layer) == ["i1", "i2", "i3"]
 
 
