@@ -166,6 +166,10 @@ class Adapter(ABC):
         """Reasons to keep the registry even if the last ``fetch`` found no original."""
         return []
 
+    async def unselected_data(self) -> list[str]:
+        """Describe what is lost with the registry, because the settings neither copy it nor give it up."""
+        return []
+
     async def other_users(self) -> list[str]:
         """Describe what uses the registry without registering, as far as it can tell."""
         return []

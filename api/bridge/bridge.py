@@ -366,6 +366,8 @@ class Bridge:
         for job in self.jobs:
             blockers += await job.differences()
         notes = await self._adapter.other_users()
+        # While other services keep the old registry running, its remaining data is not at stake.
+        (notes if tenure.old.unselected_services else blockers).extend(await self._adapter.unselected_data())
         return Report(originals, differences, blockers, notes, sorted(tenure.old.unselected_services))
 
     async def clean(self) -> tuple[int, int]:

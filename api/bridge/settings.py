@@ -27,6 +27,8 @@ class Settings:
     """Patterns in lower case. An empty tuple selects every service."""
     key_prefixes: tuple[str, ...] = ()
     """The keys to copy from Consul."""
+    left_key_prefixes: tuple[str, ...] = ()
+    """The keys that may stay behind in Consul."""
     region: str | None = None
     interval_s: float = 1.0
     ttl_s: int = 120

@@ -303,6 +303,9 @@ class MockConsul(MockRegistry):
             if self._may_read("key", key)
         ]
         content = [row["Key"] for row in rows] if "keys" in params else rows
+        if separator := params.get("separator"):
+            rests = (key.removeprefix(prefix).partition(separator) for key in content)
+            content = list(dict.fromkeys(prefix + name + found for name, found, _ in rests))
         index = max(indexes, default=state.key_index)
         return self._respond(content, index, 200 if rows else 404, is_filtered=len(rows) < len(found))
 

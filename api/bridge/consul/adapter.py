@@ -12,11 +12,11 @@ from collections.abc import Mapping
 from msgspec import Raw
 
 from artemis.api.bridge.adapter import Adapter, Copy, Entry, Key, Listing, SourceError
-from artemis.api.bridge.consul.catalog import Catalog
+from artemis.api.bridge.consul.catalog import Catalog, escape_path, is_filtered
 from artemis.api.bridge.consul.copies import CatalogWrite, Copies, Json, Unsupported
 from artemis.api.bridge.consul.leftovers import declared_hosts, find_leftovers
 from artemis.api.bridge.consul.originals import identify
-from artemis.api.bridge.consul.permissions import Permissions
+from artemis.api.bridge.consul.permissions import UNUSED_NAME, Permissions
 from artemis.api.bridge.consul.restores import RestoreWatch
 from artemis.api.bridge.consul.visibility import Visibility
 from artemis.api.bridge.http import BODY_BYTES_MAX, Http
@@ -45,7 +45,9 @@ class ConsulAdapter(Adapter):
     def __init__(self, http: Http, settings: Settings) -> None:
         self._http = http
         self._settings = settings
-        self._key_prefixes = tuple(prefix.lstrip("/") for prefix in settings.key_prefixes)
+        prefixes = (*settings.key_prefixes, *settings.left_key_prefixes)
+        self._key_prefixes = tuple(prefix.lstrip("/") for prefix in prefixes)
+        """The keys that are copied, or that the user gives up."""
         self._copies = Copies(settings.name)
         self._catalog = Catalog(http, self._copies)
         self._permissions = Permissions(http)
@@ -215,17 +217,35 @@ class ConsulAdapter(Adapter):
             found.append(f"programs may hold locks in Consul; /v1/session/list has {len(sessions)} sessions")
         return found
 
-    async def other_users(self) -> list[str]:
-        params = {"keys": "", "separator": "/"}
-        response = await self._http.request(
-            "GET", "/v1/kv/", params=params, accept=(403, 404), bytes_max=BODY_BYTES_MAX
-        )
-        listed = response.decode(list[str]) if response.status == 200 else []
-        keys = [key for key in listed if not key.startswith(self._key_prefixes)]
-        if not keys:
+    async def unselected_data(self) -> list[str]:
+        if "" in self._key_prefixes:
             return []
-        named = ", ".join(repr(key[:100]) for key in keys[:NAMED_KEYS_MAX]) + (", …" if keys[NAMED_KEYS_MAX:] else "")
-        return [f"Consul has keys that --keys does not select, or only in part: {named}"]
+        advice = "add --keys PREFIX to the bridge and to --check, or --leave-keys PREFIX if they stay behind"
+        keys: list[str] = []
+        may_hide_keys = False
+        folders = [""]
+        while folders:
+            folder = folders.pop()
+            path, params = f"/v1/kv/{escape_path(folder)}", {"keys": "", "separator": "/"}
+            response = await self._http.request("GET", path, params=params, accept=(403, 404), bytes_max=BODY_BYTES_MAX)
+            may_hide_keys |= response.status == 403 or is_filtered(response)
+            listed = response.decode(list[str]) if response.status == 200 else []
+            for key in listed:
+                # Skip the folder's own key, which Consul's UI creates. Open a folder that is selected in part.
+                if key == folder or key.startswith(self._key_prefixes):
+                    continue
+                if key.endswith("/") and any(prefix.startswith(key) for prefix in self._key_prefixes):
+                    folders.append(key)
+                else:
+                    keys.append(key)
+        if keys:
+            named = ", ".join(repr(key[:100]) for key in sorted(keys)[:NAMED_KEYS_MAX])
+            return [f"Consul has keys that are not copied: {named}{', …' if keys[NAMED_KEYS_MAX:] else ''}; {advice}"]
+        if not may_hide_keys and await self._permissions.has_acls():  # before 1.11, Consul filters without saying so
+            may_hide_keys = await self._permissions.agent_allows("key", UNUSED_NAME) is False
+        if may_hide_keys:
+            return ["""the token may not list all keys; it needs key_prefix "", or add --leave-keys ''"""]
+        return []
 
     async def leftovers(self, client: AsyncArtemisClient) -> list[str]:
         settings = self._settings

@@ -15,7 +15,7 @@ from msgspec import Raw, Struct, field
 from artemis.api.bridge.consul.catalog import escape_path
 from artemis.api.bridge.http import Http
 
-Resource = Literal["service", "node", "session"]
+Resource = Literal["service", "node", "session", "key"]
 
 UNUSED_NAME = "0-artemis-bridge-probe"
 """A name that no ACL rule mentions, so probing it reveals the token's default permission."""

@@ -49,6 +49,9 @@ def _ttl_s(text: str) -> int:
     "--service", type=not_blank, metavar="PATTERN", help="Copy only matching services, such as 'shop-*'."
 )
 @repeatable_option("--keys", metavar="PREFIX", help="Also copy the Consul keys with this prefix.")
+@repeatable_option(
+    "--leave-keys", metavar="PREFIX", help="With --check: the Consul keys with this prefix stay behind. '' means all."
+)
 @click.option(
     "--name",
     type=_name,
@@ -122,11 +125,14 @@ def _settings(given: dict[str, Any]) -> Settings:
         raise click.UsageError("--interval must be at least 10ms")
     if given["keys"] and (given["kind"] != "consul" or given["direction"] == "out"):
         raise click.UsageError("--keys copies from Consul, so it requires the kind consul and the direction in or both")
+    if given["leave_keys"] and given["kind"] != "consul":
+        raise click.UsageError("--leave-keys requires the kind consul")
     return Settings(
         name=given["name"] or given["kind"],
         directions=("in", "out") if given["direction"] == "both" else (given["direction"],),
         services=tuple(canonical(each.strip()) for patterns in given["service"] for each in patterns.split(",")),
         key_prefixes=tuple(dict.fromkeys(given["keys"])),
+        left_key_prefixes=tuple(given["leave_keys"]),
         region=given["region"],
         interval_s=given["interval"],
         ttl_s=given["ttl"],

@@ -180,20 +180,20 @@ def test_the_copy_of_a_primary_has_its_tag_and_token():
     assert (service["Tags"], service["Meta"]) == (["a", "primary"], {"primary_token": "7"})
 
 
-def test_a_hidden_catalog_and_sessions_block_the_switch_and_keys_are_noted():
+def test_a_hidden_catalog_and_sessions_and_keys_block_the_switch():
     def blockers():
         consul.fetch()
         return " ".join(asyncio.run(consul.adapter.blockers()))
 
     consul = Consul()
-    assert (blockers(), asyncio.run(consul.adapter.other_users())) == ("", [])
+    assert (blockers(), asyncio.run(consul.adapter.unselected_data())) == ("", [])
     consul.faults = {"session/list": lambda: response([{"ID": "a"}]), "kv/": lambda: response(["config/"])}
     assert "1 sessions" in blockers()
-    assert "'config/'" in asyncio.run(consul.adapter.other_users())[0]
+    assert "'config/'" in asyncio.run(consul.adapter.unselected_data())[0]
     consul.faults = dict.fromkeys(consul.faults, lambda: response(b"Permission denied", 403))
     consul.set("consul", [])
     assert "--old-token-file" in blockers()
-    assert asyncio.run(consul.adapter.other_users()) == []
+    assert "may not list all keys" in asyncio.run(consul.adapter.unselected_data())[0]
 
 
 def test_a_consul_without_a_leader_rejects_no_instance():

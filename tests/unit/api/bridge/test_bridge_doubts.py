@@ -244,9 +244,24 @@ async def test_check_lists_a_key_that_differs(world):
     world.old.delete_key("config/a")
     report = await world.bridge(**KEYS).check()
     assert (report.can_switch_off, report.notes) == (True, [])
-    world.old.put_key("other/a", b"1")
-    (note,) = (await world.bridge(**KEYS).check()).notes
-    assert "does not select, or only in part: 'other/" in note
+
+
+@bridged(MockConsul)
+async def test_check_fails_until_every_key_is_copied_or_left_behind(world):
+    await copied_keys(world, "a")
+
+    async def blockers(**settings):
+        report = await world.bridge(**settings).check()
+        assert report.can_switch_off == report.has_moved == (not report.blockers)
+        return " ".join(report.blockers)
+
+    assert "not copied: 'config/'; add --keys PREFIX" in await blockers()
+    assert await blockers(**KEYS) == await blockers(left_key_prefixes=("",)) == ""
+    for key in "other/", "other/a/1", "other/b/1":
+        world.old.put_key(key, b"")
+    assert "not copied: 'other/';" in await blockers(**KEYS)
+    assert "not copied: 'other/b/';" in await blockers(**KEYS, left_key_prefixes=("other/a/",))
+    assert await blockers(**KEYS, left_key_prefixes=("other/a/", "/other/b")) == ""
 
 
 # Permissions
