@@ -1,4 +1,4 @@
-"""Consul and Eureka requests that release 0.2.0 accepted, and input that is clamped or ignored.
+"""Eureka requests that release 0.2.0 accepted, and Consul and Eureka input that is clamped or ignored.
 
 Each is accepted with a ``Warning`` header. ``tests/releases/test_registrations.py`` finds such requests with the
 releases themselves.
@@ -40,25 +40,9 @@ def warnings_of(response):
     return " ".join(response.headers.get_list("warning"))
 
 
-@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     ("fields", "warning"),
     [
-        ({"Prot": 1}, "'Prot': is not a known field. It was ignored."),
-        ({"Kind": "connect-proxy", "Proxy": {"DestinationServiceName": "db"}}, "Kind: Connect is not supported"),
-        ({"Namespace": "team"}, "Namespace: "),
-        ({"Weights": {"Warning": 1}}, "Weights.Passing: is required. It counts as 1."),
-        ({"Weights": {"Passing": -4, "Warning": "x"}}, "Weights.Warning: must be an integer"),
-        ({"Address": "0.0.0.0"}, "That of the calling host applies"),
-        ({"TaggedAddresses": {"lan_ipv4": {"Address": "nowhere"}}}, "lan_ipv4: must have an IPv4 address"),
-        ({"TaggedAddresses": {"lan": "10.0.0.1"}, "Locality": 7}, "Locality: must be a JSON object"),
-        ({"Check": TTL | {"ServiceID": "web-1"}}, "Check.ServiceID: "),
-        ({"Check": TTL | {"Interval": "10s"}}, "cannot be combined with Interval. Only the TTL applies."),
-        ({"Check": TTL | HTTP}, "Only the TTL applies"),
-        ({"Check": TTL | {"Args": ["true"], "Timeout": "soon"}}, "Check.Timeout: must be a duration"),
-        ({"Check": TTL | {"Status": "UP"}}, "It counts as passing"),
-        ({"Check": TTL | {"TTL": "9" * 30 + "h"}}, "Check.TTL: must be "),
-        ({"Check": TTL | {"Notes": "n" * 70_000}}, "Notes were left out"),
         ({"ID": "x" * 300}, "too long for the id of a check"),
         ({"ID": "web\t1"}, "control characters"),
         ({"Token": "secret"}, "Token: has no effect"),
@@ -74,12 +58,6 @@ def test_a_consul_service_with_a_ttl_is_accepted_and_keeps_reporting(api, host, 
     assert [(each["ip"], each["port"]) for each in listed(api)] == [(A, 8080)]
     (entry,) = api.get("/v1/health/service/web?passing").json()
     assert (entry["Service"]["Weights"]["Passing"], entry["Checks"][0]["Type"]) == (1, "ttl")
-
-
-@pytest.mark.parametrize(("sent", "weight"), [(0, "0"), ("3", "3")])
-def test_a_consul_weight_keeps_the_meaning_that_it_had(api, host, sent, weight):
-    assert f"It counts as {weight}" in warnings_of(host.register(Weights={"Passing": sent}))
-    assert listed(api)[0]["metadata"] == {"weight": weight}
 
 
 @pytest.mark.parametrize("meta", [{"big": "x" * 60_000}, {"lease_ttl_ms": "5000"}])
@@ -106,14 +84,9 @@ def test_a_consul_check_that_is_adjusted_gets_a_warning(host, check, warning):
     assert warning in warnings_of(host.put("check/register", {"Name": "more", "ServiceID": "web-1"} | check))
 
 
-def test_later_consul_calls_tolerate_what_they_did(api, host):
+def test_a_long_note_and_a_token_in_the_body_get_a_warning(host):
     assert warnings_of(host.register()) == ""
-    in_namespace = Host(api, A, x_consul_namespace="team")
-    assert "X-Consul-Namespace" in warnings_of(in_namespace.register())
-    assert "X-Consul-Namespace" in warnings_of(in_namespace.put("check/pass/service:web-1"))
-    assert "'Notes'" in warnings_of(host.put("check/update/service:web-1", {"Status": "passing", "Notes": "n"}))
     assert "cut to 256 bytes" in warnings_of(host.put(f"check/warn/service:web-1?note={'n' * 300}"))
-    assert "X-Consul-Namespace" in warnings_of(in_namespace.put("service/deregister/web-1"))
     body = {"Node": "ext", "Address": A, "WriteRequest": {"Token": "secret"}}
     assert "WriteRequest: has no effect" in warnings_of(asyncio.run(host.sending("PUT", "catalog/register", body)))
 

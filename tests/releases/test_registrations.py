@@ -1,6 +1,7 @@
 """Every generated registration that the previous release accepted is still accepted, and harms no reader."""
 
 import http.client
+import re
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlsplit
@@ -15,6 +16,9 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 CONNECTIONS = 8
 """Concurrent writes share their commits."""
+TOLERATED = re.compile(
+    r"It was ignored|Only the TTL|calling host applies|left out|(Passing|Status|TTL): .*It counts as"
+)
 
 
 def refusals(node, sent):
@@ -28,6 +32,9 @@ def refusals(node, sent):
             response = connection.getresponse()
             body = response.read()
             is_accepted = response.status < 300 and b'"fail"' not in body and b"partial" not in body
+            # An upgrade step: what the release's agent API only warned of is now refused.
+            if "/v1/agent/" in each.path and TOLERATED.search(response.getheader("warning", "")):
+                is_accepted = False
             results[each] = None if is_accepted else f"{response.status} {body[-200:]}"
         connection.close()
         return results
@@ -89,7 +96,8 @@ def test_consul_clients_can_read_every_instance(today):
     for entry in entries:
         service = entry["Service"]
         assert 0 <= service["Port"] <= 65_535
-        assert all(0 <= weight <= 65_535 for weight in service["Weights"].values())
+        assert 1 <= service["Weights"]["Passing"] <= 65_535
+        assert 0 <= service["Weights"]["Warning"] <= 65_535
         assert all(isinstance(text, str) for text in (*service["Tags"], *service["Meta"].values()))
         # As in Consul, a check that was written to the catalog keeps any text as its status. Here those are of nodes.
         assert all(isinstance(check["Status"], str) for check in entry["Checks"])

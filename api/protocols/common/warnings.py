@@ -5,59 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import islice
 
-from starlette.exceptions import HTTPException
-
 from artemis.api.http.dependencies import Dependencies
-from artemis.api.http.errors import bad_request
 from artemis.api.http.responses import Headers
-from artemis.api.protocols.common.warning_list import IGNORED, WarningList
-from artemis.api.service.registration.input_warnings import WARNINGS_MAX, InputWarning, WarningReason
+from artemis.api.service.registration.input_warnings import WARNINGS_MAX, InputWarning
 
 TEXT_BYTES_MAX = 190
 """Maximum length of one warning. With ``WARNINGS_MAX`` warnings about fields and as many about values, a response stays
 within the 4 kB of headers that nginx allows."""
-
-
-class WarningCollector(WarningList):
-    """Collects the warnings of one Consul or Eureka request while it is decoded.
-
-    Third-party clients send values that the original servers would reject. If ``lenient`` is set, an error in a field
-    that the registration can do without is a warning, not HTTP 400.
-    """
-
-    def __init__(self, *, lenient: bool = False) -> None:
-        super().__init__()
-        self.lenient = lenient
-
-    def reject(self, message: str, consequence: str = IGNORED, reason: WarningReason = "invalid-value") -> None:
-        """Raise ``HTTPException`` (400), or add a warning if the request is decoded leniently."""
-        if not self.lenient:
-            raise bad_request(message)
-        super().reject(message, consequence, reason)
-
-    def tolerating(self, consequence: str = IGNORED) -> _Tolerating:
-        """A context manager that passes an ``HTTPException`` of its block to ``reject``, and continues after it."""
-        return _Tolerating(self, consequence)
-
-
-class _Tolerating:
-    """The context manager of ``WarningCollector.tolerating``.
-
-    It is a class because type checkers assume that a ``contextmanager`` function suppresses no exception.
-    """
-
-    def __init__(self, warnings: WarningCollector, consequence: str) -> None:
-        self._warnings = warnings
-        self._consequence = consequence
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, _kind: object, exc: BaseException | None, _traceback: object) -> bool:
-        if not isinstance(exc, HTTPException):
-            return False
-        self._warnings.reject(exc.detail, self._consequence)
-        return True
 
 
 def warning_headers(deps: Dependencies, warnings: Iterable[InputWarning]) -> Headers:

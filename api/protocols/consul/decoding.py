@@ -1,7 +1,6 @@
 """Decodes the bodies of Consul's writes. Everything here raises ``HTTPException`` (400).
 
-As in Consul, unknown and invalid fields are errors. The exception is a service whose only check is a TTL check. Such a
-registration works without most of its fields, so errors in those are only warnings (``WarningCollector.lenient``).
+As in Consul, unknown and invalid fields are errors.
 """
 
 from __future__ import annotations
@@ -11,12 +10,11 @@ from functools import partial
 from ipaddress import ip_address
 from typing import NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http.errors import bad_request
-from artemis.api.protocols.common.warnings import WarningCollector
+from artemis.api.protocols.common.warning_list import WarningList
 from artemis.api.protocols.consul.credentials import without_secrets
 from artemis.api.protocols.consul.fields import Fields, is_empty, items_of, text_of
 from artemis.api.service.checks.targets import without_credentials
@@ -24,7 +22,7 @@ from artemis.api.service.checks.text import check_name
 from artemis.api.service.consul.catalog import CatalogWrite
 from artemis.api.service.endpoints import PORT_MAX
 from artemis.api.service.native.consul import CHECK_PREFIX, CatalogNode, Check, CheckRequest, Service, Status
-from artemis.api.service.text import is_blank, shown, whole_number
+from artemis.api.service.text import is_blank, shown
 from artemis.health import definitions
 from artemis.health.definitions import CheckDefinition
 
@@ -39,13 +37,6 @@ UUID = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 _OTHER_CHECKS = ("Args", "ScriptArgs", "Script", "Shell", "DockerContainerID", "AliasNode", "AliasService", "UDP")
 _OTHER_CHECKS_LATER = ("H2PING", "OSService")
 _PROBES = ("HTTP", "TCP", "GRPC")
-_PROBE_OPTIONS = (
-    *("Interval", "Timeout", "FailuresBeforeCritical", "FailuresBeforeWarning", "SuccessBeforePassing", "Method"),
-    *("DisableRedirects", "Header", "TCPUseTLS", "GRPCUseTLS", "TLSServerName", "TLSSkipVerify"),
-)
-_ONLY_TTL = "Only the TTL applies."
-_NODE_BYTES = 256
-"""Upper bound on the stored size of an agent registration, excluding its service and checks."""
 
 
 def status_of(text: str, name: str) -> Status:
@@ -58,17 +49,13 @@ def status_of(text: str, name: str) -> Status:
 # The agent API
 
 
-def agent_service(
-    body: object, settings: HttpSettings, bytes_max: int, warnings: WarningCollector
-) -> tuple[Service, list[CheckRequest]]:
-    """Decode ``agent/service/register``. ``bytes_max``: the size to which the quota limits a registration."""
+def agent_service(body: object, settings: HttpSettings, warnings: WarningList) -> tuple[Service, list[CheckRequest]]:
+    """Decode ``agent/service/register``."""
     fields = Fields(body, "", warnings)
     single = fields.take("Check")
     checks = [] if is_empty(single) else [Fields(single, "Check", warnings)]
     checks += fields.children("Checks")
-    # A service with a single TTL check needs few of its fields, so faults in the others are only warnings.
-    warnings.lenient = len(checks) == 1 and _names_a_ttl(checks[0])
-    service = _with_default_addresses(_service(fields, "Name"), warnings)
+    service = _with_default_addresses(_service(fields, "Name"))
     _ignore_token(fields)
     fields.finish()
     requests: list[CheckRequest] = []
@@ -80,26 +67,13 @@ def agent_service(
             warnings.add(
                 f"ID: is too long for the id of a check, or has control characters. That ends in {check_id[-17:]}."
             )
-        name = check.tolerated(check.text, "Name", "") or f"Service '{service.name}' check"
+        name = check.text("Name") or f"Service '{service.name}' check"
         check.refuse("a check belongs to the service that it is registered with", "ServiceID")
         requests.append(_check(check, check_id, name, settings, removes=True))
-    # Drop the descriptive fields, rather than refuse a registration that fits the quota without them.
-    if warnings.lenient and len(msgspec.msgpack.encode((service, requests[0].check))) + _NODE_BYTES > bytes_max:
-        warnings.add(
-            "The registration nears quota_instance_bytes. Its TaggedAddresses, Locality and Notes were left out."
-        )
-        (request,) = requests
-        bare = replace(request.check, name=request.check.name[: definitions.NAME_CHARACTERS_MAX], notes="")
-        return replace(service, tagged_addresses={}, locality=None), [request._replace(check=bare)]
     return service, requests
 
 
-def _names_a_ttl(check: Fields) -> bool:
-    ttl = check.peek("TTL")
-    return ttl > 0 if isinstance(ttl, int) else isinstance(ttl, str) and ttl[:1] not in ("", "-")
-
-
-def agent_check(body: object, settings: HttpSettings, warnings: WarningCollector) -> tuple[str, CheckRequest]:
+def agent_check(body: object, settings: HttpSettings, warnings: WarningList) -> tuple[str, CheckRequest]:
     """Decode ``agent/check/register``. Returns the service id too, which is empty for a check of the node."""
     fields = Fields(body, "", warnings)
     name, service_id = fields.text("Name"), fields.text("ServiceID")
@@ -111,10 +85,10 @@ def agent_check(body: object, settings: HttpSettings, warnings: WarningCollector
     return service_id, _check(fields, ids[0] or ids[1] or name, name, settings, removes=bool(service_id))
 
 
-def check_update(body: object, warnings: WarningCollector) -> tuple[Status, str]:
+def check_update(body: object) -> tuple[Status, str]:
     """Decode ``agent/check/update`` into status and output."""
-    fields = Fields(body, "", warnings)
-    update = status_of(fields.text("Status"), "Status"), fields.tolerated(fields.text, "Output", "")
+    fields = Fields(body)
+    update = status_of(fields.text("Status"), "Status"), fields.text("Output")
     fields.finish()
     return update
 
@@ -127,11 +101,11 @@ def _check(fields: Fields, check_id: str, name: str, settings: HttpSettings, *, 
     warnings = fields.warnings
     fields.refuse("only HTTP, TCP, GRPC and TTL checks are supported", *_OTHER_CHECKS, *_OTHER_CHECKS_LATER)
     fields.refuse("probes send no body", "Body")
-    output_bytes_max = fields.tolerated(partial(fields.integer, least=0), "OutputMaxSize", 0)
-    check = Check(check_id, name, fields.tolerated(fields.text, "Notes", ""), output_bytes_max=output_bytes_max)
-    status = _initial_status(fields)
+    output_bytes_max = fields.integer("OutputMaxSize", least=0)
+    check = Check(check_id, name, fields.text("Notes"), output_bytes_max=output_bytes_max)
+    status = status_of(fields.text("Status") or "critical", fields.path("Status"))
     removal = "DeregisterCriticalServiceAfter"
-    remove_after_ms = fields.tolerated(partial(_milliseconds, fields), removal, 0)
+    remove_after_ms = _milliseconds(fields, removal)
     definition = _definition(fields, settings)
     if definition.is_probed and status == "warning":
         warnings.add(f"{fields.path('Status')}: a probed check cannot begin as warning. It begins as passing.")
@@ -143,15 +117,6 @@ def _check(fields: Fields, check_id: str, name: str, settings: HttpSettings, *, 
         definition = replace(definition, remove_after_ms=min(max(settings.consul_remove_after_ms, least), most))
     fields.finish()
     return CheckRequest(check, replace(definition, name=check_id), status)
-
-
-def _initial_status(fields: Fields) -> Status:
-    text = fields.text("Status") or "critical"
-    # A lenient request may have any text here. As with the status of an instance, only "up" receives requests.
-    fallback: Status = "passing" if text.lower() == "up" else "critical"
-    with fields.warnings.tolerating(f"It counts as {fallback}."):
-        return status_of(text, fields.path("Status"))
-    return fallback
 
 
 class _ProbeOptions(NamedTuple):
@@ -189,23 +154,20 @@ def _probe_options(fields: Fields) -> _ProbeOptions:
 def _definition(fields: Fields, settings: HttpSettings) -> CheckDefinition:
     """Decode the type of a check, and its TTL or its probe settings."""
     warnings, ttl_path = fields.warnings, fields.path("TTL")
-    ttl_ms = _milliseconds(fields, "TTL", saturate=warnings.lenient)
+    ttl_ms = _milliseconds(fields, "TTL")
     kinds = [kind for kind in _PROBES if fields.has(kind)] + (["TTL"] if ttl_ms > 0 else [])
     if len(kinds) != 1:
-        warnings.reject(f"{ttl_path}: a check needs exactly one of HTTP, TCP, GRPC and a positive TTL", _ONLY_TTL)
-    elif kinds != ["TTL"]:
-        return _probe(fields, kinds[0], _probe_options(fields))
-    else:
-        with warnings.tolerating():
-            options = _probe_options(fields)
-            if options.interval_ms > 0:
-                warnings.reject(f"{ttl_path}: cannot be combined with Interval", _ONLY_TTL)
-            if options.warning_failures > 0:
-                warnings.add(f"{fields.path('FailuresBeforeWarning')}: has no effect on a TTL check.")
-    fields.ignore(*_PROBES, *_PROBE_OPTIONS)
+        raise bad_request(f"{ttl_path}: a check needs exactly one of HTTP, TCP, GRPC and a positive TTL")
+    options = _probe_options(fields)
+    if kinds != ["TTL"]:
+        return _probe(fields, kinds[0], options)
+    if options.interval_ms > 0:
+        raise bad_request(f"{ttl_path}: cannot be combined with Interval")
+    if options.warning_failures > 0:
+        warnings.add(f"{fields.path('FailuresBeforeWarning')}: has no effect on a TTL check.")
     # Only warn here: the service layer clamps the TTL.
     warnings.clamped(ttl_path, ttl_ms, settings.ttl_ms_min, settings.ttl_ms_max, " ms")
-    return CheckDefinition(type="ttl", ttl_ms=max(ttl_ms, 1))
+    return CheckDefinition(type="ttl", ttl_ms=ttl_ms)
 
 
 def _probe(fields: Fields, kind: str, options: _ProbeOptions) -> CheckDefinition:
@@ -252,8 +214,8 @@ def _probe(fields: Fields, kind: str, options: _ProbeOptions) -> CheckDefinition
     return without_credentials(probe)
 
 
-def _milliseconds(fields: Fields, name: str, *, saturate: bool = False) -> int:
-    return -(-fields.nanoseconds(name, saturate=saturate) // 1_000_000)
+def _milliseconds(fields: Fields, name: str) -> int:
+    return -(-fields.nanoseconds(name) // 1_000_000)
 
 
 def _ignore_token(fields: Fields) -> None:
@@ -261,7 +223,7 @@ def _ignore_token(fields: Fields) -> None:
         fields.warnings.add(f"{fields.path('Token')}: has no effect. The token of the request applies.")
 
 
-def _with_default_addresses(service: Service, warnings: WarningCollector) -> Service:
+def _with_default_addresses(service: Service) -> Service:
     """Add the tagged addresses that a Consul agent derives from the service's IP address.
 
     Also check the IP version of the given ones, except for ``wan_ipv6``, which Consul does not check either.
@@ -270,8 +232,7 @@ def _with_default_addresses(service: Service, warnings: WarningCollector) -> Ser
     for version in (4, 6):
         for name in (f"lan_ipv{version}", f"wan_ipv{version}"):
             if name in tagged and name != "wan_ipv6" and _ip_version(tagged[name][0]) != version:
-                warnings.reject(f"TaggedAddresses.{name}: must have an IPv{version} address")
-                del tagged[name]
+                raise bad_request(f"TaggedAddresses.{name}: must have an IPv{version} address")
             if _ip_version(service.address) == version:
                 tagged.setdefault(name, (service.address, service.port))
     return replace(service, tagged_addresses=tagged)
@@ -288,24 +249,21 @@ def _ip_version(text: str) -> int | None:
 
 
 def _service(fields: Fields, name_field: str) -> Service:
-    warnings = fields.warnings
     _ignore_sidecar(fields)
     fields.refuse(NO_CONNECT, "Proxy", "ProxyDestination")
     fields.refuse("only services with one address and one port are supported", "SocketPath", "Ports")
-    if fields.tolerated(fields.text, "Kind", "") not in ("", "typical"):
-        warnings.reject(f"{fields.path('Kind')}: {NO_CONNECT}")
+    if fields.text("Kind") not in ("", "typical"):
+        raise bad_request(f"{fields.path('Kind')}: {NO_CONNECT}")
     require_default_namespace(fields)
     name, address = fields.text(name_field), fields.text("Address")
     service_id = fields.text("ID") or name
     if is_blank(name) or is_blank(service_id):
         raise bad_request(f"{fields.path(name_field if is_blank(name) else 'ID')}: must not be blank")
     if address in _ANY_ADDRESS:
-        message = f"{fields.path('Address')}: must be an address that clients can call, not {address}"
-        warnings.reject(message, "That of the calling host applies.")
-        address = ""
-    enable_tag_override = fields.tolerated(fields.flag, "EnableTagOverride", False)
+        raise bad_request(f"{fields.path('Address')}: must be an address that clients can call, not {address}")
+    enable_tag_override = fields.flag("EnableTagOverride")
     if enable_tag_override:
-        warnings.add(f"{fields.path('EnableTagOverride')}: has no effect. The last write sets the tags.")
+        fields.warnings.add(f"{fields.path('EnableTagOverride')}: has no effect. The last write sets the tags.")
     return Service(
         id=service_id,
         name=name,
@@ -313,10 +271,10 @@ def _service(fields: Fields, name_field: str) -> Service:
         address=address,
         port=fields.integer("Port", 0, PORT_MAX),
         meta=fields.mapping("Meta", text_of),
-        tagged_addresses=fields.tolerated(partial(fields.mapping, read=_tagged_address), "TaggedAddresses", {}),
+        tagged_addresses=fields.mapping("TaggedAddresses", _tagged_address),
         weights=_weights(fields.child("Weights")),
         enable_tag_override=enable_tag_override,
-        locality=fields.tolerated(lambda name: _locality(fields.child(name)), "Locality", None),
+        locality=_locality(fields.child("Locality")),
     )
 
 
@@ -334,7 +292,7 @@ def _ignore_sidecar(fields: Fields) -> None:
     else:
         is_used = not is_empty(connect)
     if is_used:
-        fields.warnings.reject(f"{fields.path('Connect')}: {NO_CONNECT}")
+        raise bad_request(f"{fields.path('Connect')}: {NO_CONNECT}")
 
 
 def _tagged_address(value: object, path: str) -> tuple[str, int]:
@@ -347,16 +305,8 @@ def _tagged_address(value: object, path: str) -> tuple[str, int]:
 def _weights(fields: Fields | None) -> tuple[int, int]:
     if fields is None:
         return 1, 1
-    # The fallback for lenient requests allows 0 and numeric strings, like the metadata entry ``weight``, where 0
-    # drains the instance.
-    passing = whole_number(str(fields.peek("Passing")))
-    if passing is None or passing > WEIGHT_MAX:
-        passing = 1
-    with fields.warnings.tolerating(f"It counts as {passing}."):
-        if fields.peek("Passing") is None:
-            raise bad_request(f"{fields.path('Passing')}: is required")
-        passing = fields.integer("Passing", 1, WEIGHT_MAX)
-    warning = fields.tolerated(partial(fields.integer, least=0, most=WEIGHT_MAX), "Warning", 1)
+    passing = fields.integer("Passing", 1, WEIGHT_MAX)
+    warning = fields.integer("Warning", 0, WEIGHT_MAX)
     fields.finish()
     return passing, warning
 
@@ -371,14 +321,14 @@ def _locality(fields: Fields | None) -> tuple[str, str] | None:
 
 def require_default_namespace(fields: Fields) -> None:
     for name in ("Namespace", "Partition"):
-        if fields.tolerated(fields.text, name, "") not in ("", "default"):
-            fields.warnings.reject(f"{fields.path(name)}: {NO_NAMESPACES}")
+        if fields.text(name) not in ("", "default"):
+            raise bad_request(f"{fields.path(name)}: {NO_NAMESPACES}")
 
 
 # The catalog API
 
 
-def catalog_registration(body: object, warnings: WarningCollector) -> tuple[str, CatalogWrite]:
+def catalog_registration(body: object, warnings: WarningList) -> tuple[str, CatalogWrite]:
     """Decode ``catalog/register``. Returns the datacenter too."""
     fields = Fields(body, "", warnings)
     datacenter, name = _datacenter_and_node(fields)
@@ -424,7 +374,7 @@ def catalog_service(fields: Fields) -> Service:
     return service
 
 
-def catalog_deregistration(body: object, warnings: WarningCollector) -> tuple[str, str, str, str]:
+def catalog_deregistration(body: object, warnings: WarningList) -> tuple[str, str, str, str]:
     """Decode ``catalog/deregister`` into datacenter, node, service id and check id."""
     fields = Fields(body, "", warnings)
     found = *_datacenter_and_node(fields), fields.text("ServiceID"), fields.text("CheckID")

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from artemis.api.http.errors import bad_request
-from artemis.api.protocols.common.warnings import WarningCollector
+from artemis.api.protocols.common.warning_list import WarningList
 from artemis.api.service.text import shown
 
 T = TypeVar("T")
@@ -23,12 +23,12 @@ BOOLEANS = {
 }
 
 
-def nanoseconds_of(name: str, text: str, *, saturate: bool = False) -> int:
-    """Parse a duration such as ``1m30s`` for the field ``name``. ``saturate``: accept more than Go can store."""
+def nanoseconds_of(name: str, text: str) -> int:
+    """Parse a duration such as ``1m30s`` for the field ``name``."""
     if len(text) <= DURATION_CHARACTERS_MAX and _DURATION.fullmatch(text):
         total = sum(round(float(number) * _UNITS[unit]) for number, unit in _PART.findall(text))
-        if total <= NANOSECONDS_MAX or saturate:
-            return min(total, NANOSECONDS_MAX) * (-1 if text.startswith("-") else 1)
+        if total <= NANOSECONDS_MAX:
+            return -total if text.startswith("-") else total
     raise bad_request(f"{name}: must be a duration such as 90s or 1m30s, not {shown(text)}")
 
 
@@ -54,11 +54,11 @@ class Fields:
     """A JSON object whose fields are taken one by one. Names match in any case, with or without underscores, and a
     missing field or a null has the zero value."""
 
-    def __init__(self, value: object, path: str = "", warnings: WarningCollector | None = None) -> None:
+    def __init__(self, value: object, path: str = "", warnings: WarningList | None = None) -> None:
         """``path`` locates the object in the body, for messages. ``warnings`` is the collector of the whole request."""
         if not isinstance(value, dict):
             raise bad_request(f"{path or 'body'}: must be a JSON object")
-        self.warnings = warnings or WarningCollector()
+        self.warnings = warnings or WarningList()
         self._prefix = f"{path}." if path else ""
         self._left: dict[str, tuple[str, object]] = {_folded(name): (name, each) for name, each in value.items()}
 
@@ -98,7 +98,7 @@ class Fields:
             raise bad_request(f"{self.path(name)}: must be true or false")
         return bool(value)
 
-    def nanoseconds(self, name: str, *, saturate: bool = False) -> int:
+    def nanoseconds(self, name: str) -> int:
         """A duration, given as a string or as a number of nanoseconds."""
         value = self.take(name)
         if isinstance(value, bytes):  # a number with a fraction or an exponent
@@ -106,7 +106,7 @@ class Fields:
         elif type(value) is int:
             value = f"{value}ns"
         text = text_of(value, self.path(name))
-        return nanoseconds_of(self.path(name), text, saturate=saturate) if text else 0
+        return nanoseconds_of(self.path(name), text) if text else 0
 
     def items(self, name: str, read: Callable[[object, str], T]) -> list[T]:
         return items_of(self.take(name), self.path(name), read)
@@ -124,27 +124,24 @@ class Fields:
     def children(self, name: str) -> list[Fields]:
         return self.items(name, lambda value, path: Fields(value, path, self.warnings))
 
-    def tolerated(self, read: Callable[[str], T], name: str, default: T) -> T:
-        """Read a field with ``read``. If that fails in a lenient request, warn and return ``default``."""
-        with self.warnings.tolerating():
-            return read(name)
-        return default
-
     def ignore(self, *names: str) -> None:
         for name in names:
             self.take(name)
 
     def refuse(self, reason: str, *names: str) -> None:
-        """Fail, or warn in a lenient request, if any of the fields ``names`` is not empty."""
+        """Fail if any of the fields ``names`` is not empty."""
         for name in names:
             if not is_empty(self.take(name)):
-                self.warnings.reject(f"{self.path(name)}: {reason}")
+                raise bad_request(f"{self.path(name)}: {reason}")
 
-    def finish(self) -> None:
-        """Fail, or warn in a lenient request, if a non-empty field was never taken and is therefore unknown."""
+    def finish(self, *, warn_only: bool = False) -> None:
+        """Fail if a non-empty field was never taken and is therefore unknown."""
         for name, value in self._left.values():
             if not is_empty(value):
-                self.warnings.reject(f"{self._prefix}{shown(name)}: is not a known field", reason="unknown-field")
+                message = f"{self._prefix}{shown(name)}: is not a known field"
+                if not warn_only:
+                    raise bad_request(message)
+                self.warnings.reject(message, reason="unknown-field")
 
 
 def text_of(value: object, path: str) -> str:

@@ -16,7 +16,8 @@ from artemis.api.http.json_bounds import bounded
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.response_cache import uncached
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.common.warnings import WarningCollector, warning_headers
+from artemis.api.protocols.common.warning_list import WarningList
+from artemis.api.protocols.common.warnings import warning_headers
 from artemis.api.protocols.consul.coordination import Coordination, internal_error
 from artemis.api.protocols.consul.decoding import UUID, require_default_namespace
 from artemis.api.protocols.consul.encoding import Json
@@ -65,7 +66,7 @@ class SessionRoutes:
         self._sessions = sessions
 
     async def create(self, request: ApiRequest) -> ApiResponse:
-        body, host, warnings = await request.read_body(BODY_BYTES_MAX), self._hosts.of(request), WarningCollector()
+        body, host, warnings = await request.read_body(BODY_BYTES_MAX), self._hosts.of(request), WarningList()
         sent = parse(bounded(body)) if body.strip() else None
         wanted = _decode(Fields({} if sent is None else sent, "", warnings))
         write = self._coordination.write(request, body, host.address)
@@ -139,8 +140,7 @@ def _decode(fields: Fields) -> SessionRequest:
     if checks == (AGENT_CHECK,):  # the default of older clients, which Consul does not store
         checks = None
     fields.ignore("ID", "CreateIndex", "ModifyIndex")
-    fields.warnings.lenient = True
-    fields.finish()
+    fields.finish(warn_only=True)
     if behavior not in ("", "release", "delete"):
         raise internal_error(f"Invalid Behavior setting '{behavior[:64]}'")
     terms = SessionTerms(

@@ -14,7 +14,8 @@ from artemis.api.http.errors import bad_request, too_many
 from artemis.api.http.json_bounds import bounded
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import NOT_APPLIED, ApiResponse, Headers
-from artemis.api.protocols.common.warnings import WarningCollector, warning_header, warning_headers
+from artemis.api.protocols.common.warning_list import WarningList
+from artemis.api.protocols.common.warnings import warning_header, warning_headers
 from artemis.api.protocols.consul import decoding
 from artemis.api.protocols.consul.coordination import Coordination
 from artemis.api.protocols.consul.encoding import Json, encode_check, encode_node, encode_service
@@ -52,7 +53,7 @@ class TransactionRoutes:
         self._transactions = transactions
 
     async def run(self, request: ApiRequest) -> ApiResponse:
-        body, warnings = await request.read_body(BODY_BYTES_MAX), WarningCollector()
+        body, warnings = await request.read_body(BODY_BYTES_MAX), WarningList()
         verbs = self._decode(parse(bounded(body, OPERATIONS_MAX, VALUES_PER_OPERATION)), warnings)
         write, headers = self._coordination.write(request, body), warning_headers(self._deps, warnings)
         meta: Json = {}
@@ -99,7 +100,7 @@ class TransactionRoutes:
             return {"Service": encode_service(result.subject, result.revision)}
         return {"Check": encode_check(result.node, result.subject, result.service, result.revision)}
 
-    def _decode(self, body: object, warnings: WarningCollector) -> list[Verb]:
+    def _decode(self, body: object, warnings: WarningList) -> list[Verb]:
         if body is not None and not isinstance(body, list):
             raise bad_request("body: must be a list of operations")
         if len(body or ()) > OPERATIONS_MAX:

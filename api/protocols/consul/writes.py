@@ -12,7 +12,8 @@ from artemis.api.http.options import call_context
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.common.single_writes import written
-from artemis.api.protocols.common.warnings import WarningCollector, warning_headers
+from artemis.api.protocols.common.warning_list import WarningList
+from artemis.api.protocols.common.warnings import warning_headers
 from artemis.api.protocols.consul import decoding
 from artemis.api.protocols.consul.fields import boolean_of
 from artemis.api.protocols.consul.hosts import Hosts
@@ -48,14 +49,10 @@ class WriteRoutes:
 
     async def register(self, request: ApiRequest) -> ApiResponse:
         body = await self._body(request)
-        warnings = WarningCollector()
-        bytes_max = self._deps.layer.validator.instance_bytes_max
-        service, checks = decoding.agent_service(_parsed(body), self._deps.settings, bytes_max, warnings)
-        replace_checks = False
-        with warnings.tolerating():
-            replace_checks = _replaces_checks(request)
-        write, host = self._agent_write(request, warnings, body, service.id)
-        revision = await self._agents.register(write, host, service, checks, replace_checks=replace_checks)
+        warnings = WarningList()
+        service, checks = decoding.agent_service(_parsed(body), self._deps.settings, warnings)
+        write, host = self._agent_write(request, body, service.id)
+        revision = await self._agents.register(write, host, service, checks, replace_checks=_replaces_checks(request))
         name = self._agents.node_of(host).name
         former_name = self._deps.layer.consul.host_nodes.former_node_of(host.address, service.id)
         if former_name is not None:
@@ -65,17 +62,15 @@ class WriteRoutes:
 
     async def deregister(self, request: ApiRequest) -> ApiResponse:
         service_id = path_name(request, "a service id")
-        warnings = WarningCollector(lenient=True)
-        write, host = self._agent_write(request, warnings)
+        write, host = self._agent_write(request)
         write.call.address = self._hosts.forwarded_address(request)
-        revision = await self._agents.deregister(write, host, service_id)
-        return written(self._deps, revision, warnings=warnings)
+        return written(self._deps, await self._agents.deregister(write, host, service_id))
 
     async def register_check(self, request: ApiRequest) -> ApiResponse:
         body = await self._body(request)
-        warnings = WarningCollector()
+        warnings = WarningList()
         service_id, check = decoding.agent_check(_parsed(body), self._deps.settings, warnings)
-        write, host = self._agent_write(request, None, body, service_id)
+        write, host = self._agent_write(request, body, service_id)
         revision = await self._agents.add_check(write, host, service_id, check)
         return written(self._deps, revision, warnings=[*await self._proxy_warnings(request), *warnings])
 
@@ -102,24 +97,22 @@ class WriteRoutes:
         # Registration shortens a generated check id that is too long. Clients may omit that id's ``CHECK_PREFIX``.
         if check_name(check_id) != check_id:
             shortened = check_name(CHECK_PREFIX + check_id.removeprefix(CHECK_PREFIX))
-        warnings = WarningCollector(lenient=True)
+        warnings = WarningList()
         body = b""
         if status is None:
             body = await self._body(request)
-            status, note = decoding.check_update(_parsed(body), warnings)
+            status, note = decoding.check_update(_parsed(body))
         if truncated_note(note) != note:
             warnings.add(f"The output was cut to {NOTE_BYTES_MAX} bytes.")
-        write, host = self._agent_write(request, warnings, body)
+        write, host = self._agent_write(request, body)
         report = partial(self._agents.report, write, host, status=status, note=note)
         return written(self._deps, await _write_check(report, check_id, shortened), warnings=warnings)
 
     async def service_maintenance(self, request: ApiRequest) -> ApiResponse:
         service_id = path_name(request, "a service id")
         reason = _maintenance_reason(request)
-        warnings = WarningCollector(lenient=True)
-        write, host = self._agent_write(request, warnings)
-        revision = await self._agents.set_service_maintenance(write, host, service_id, reason)
-        return written(self._deps, revision, warnings=warnings)
+        write, host = self._agent_write(request)
+        return written(self._deps, await self._agents.set_service_maintenance(write, host, service_id, reason))
 
     async def node_maintenance(self, request: ApiRequest) -> ApiResponse:
         reason = _maintenance_reason(request)
@@ -128,29 +121,29 @@ class WriteRoutes:
 
     async def catalog_register(self, request: ApiRequest) -> ApiResponse:
         body = await self._body(request)
-        warnings = WarningCollector()
+        warnings = WarningList()
         datacenter, content = decoding.catalog_registration(_parsed(body), warnings)
         service_id = "" if content.service is None else content.service.id
         write = self._catalog_write(request, datacenter, body, content.node.name, service_id)
         revision = await self._catalog.register(write, content)
+        declared = self._deps.layer.consul.declarations.get(content.node.name)
+        if declared is not None and not content.skip_node_update and content.node.meta not in ({}, declared.metadata):
+            warnings.add("NodeMeta: was ignored, because the node is a declared host. Use `artemis host declare`.")
         registered = [] if content.service is None else [(content.node.name, content.service.name)]
         return self._true(revision, [*self._deps.layer.hiding_nodes.warnings(registered), *warnings])
 
     async def catalog_deregister(self, request: ApiRequest) -> ApiResponse:
         body = await self._body(request)
-        warnings = WarningCollector()
+        warnings = WarningList()
         datacenter, node, service_id, check_id = decoding.catalog_deregistration(_parsed(body), warnings)
         write = self._catalog_write(request, datacenter, body, node, service_id)
         if not check_id:
             write.call.address = self._hosts.forwarded_address(request)
         return self._true(await self._catalog.deregister(write, node, service_id, check_id), warnings)
 
-    def _agent_write(
-        self, request: ApiRequest, warnings: WarningCollector | None = None, body: bytes = b"", service_id: str = ""
-    ) -> tuple[Write, Host]:
+    def _agent_write(self, request: ApiRequest, body: bytes = b"", service_id: str = "") -> tuple[Write, Host]:
         """Parse what all writes of the agent API share, and identify the calling host, which acts as the agent."""
-        with (warnings or WarningCollector()).tolerating():
-            reject_unsupported(request)
+        reject_unsupported(request)
         host = self._hosts.of(request)
         named = service_id or "".join(request.path_values)
         return _described(self._write(request, body, host.address), host.address, named), host
