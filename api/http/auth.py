@@ -128,7 +128,7 @@ def credentials_of(scope: Mapping[str, Any]) -> ClientCredentials:
     """The address, token and certificate of the client."""
     secret = other = error = next_token = None
     for name, value in scope["headers"]:
-        if name not in _CREDENTIAL_HEADERS:
+        if name not in _CREDENTIAL_HEADERS or not value:  # some Consul clients send an empty token for none
             continue
         if name == _NEXT_TOKEN:
             next_token = value

@@ -26,6 +26,7 @@ from artemis.errors import ArtemisError
 Handler = Callable[[Any], Awaitable[ApiResponse]]
 """Takes the request that its route creates: an ``ApiRequest``, or a subclass of it."""
 RefusalHandler = Callable[[Any, Refusal | ArtemisError], ApiResponse]
+UnauthenticatedHandler = Callable[[ApiRequest, HTTPException], ApiResponse | HTTPException]
 
 GET, POST, PUT, DELETE = ("GET",), ("POST",), ("PUT",), ("DELETE",)
 GET_OR_POST = ("GET", "POST")
@@ -86,6 +87,7 @@ class ApiRoute(Route):
         new_request: Callable[[Scope, Receive, ResourceLimits], ApiRequest] = ApiRequest,
         validation_status: int = HTTPStatus.BAD_REQUEST,
         on_rate_limit: Handler = too_many_requests,
+        on_unauthenticated: UnauthenticatedHandler | None = None,
         json_only: bool = True,
         fast: bool = False,
         may_wait: Callable[[ApiRequest], bool] = always,
@@ -94,6 +96,7 @@ class ApiRoute(Route):
         ``on_refusal``: makes the response when the endpoint raises ``Refusal`` or a domain error.
         ``validation_status``: the HTTP status of a ``ValidationError``.
         ``on_rate_limit``: runs instead of the endpoint when the rate limit is exceeded.
+        ``on_unauthenticated``: replaces HTTP 401, for clients that expect something else.
         ``json_only``: reject clients that do not accept JSON.
         ``fast``: serve it on the fast path too.
         ``may_wait``: for an operation that waits, whether this request asks to wait. Only then is the request
@@ -105,6 +108,7 @@ class ApiRoute(Route):
         self.validation_status = validation_status
         self.on_refusal = on_refusal
         self.on_rate_limit = on_rate_limit
+        self.on_unauthenticated = on_unauthenticated
         self.json_only = json_only
         self.fast = fast
         self.may_wait = may_wait

@@ -497,9 +497,20 @@ UNDECLARE_HOST = Operation(
     audit_subject=("consul_node",),
     openapi="undeclareHost",
 )
+END_HOST_MAINTENANCE = Operation(
+    name="end-host-maintenance",
+    permission="operate",
+    writes=True,
+    rate_limit="manage",
+    audit_subject=("consul_node",),
+    openapi="endHostMaintenance",
+)
 CONSUL_READ = Operation(name="consul", permission="read", read_limit="applied", waits=True)
-# A token with only ``read`` is admitted and sees every key as absent. Applications that look up optional keys need that
-# response, rather than a denial, to start.
+# The leader, the members' addresses and the names of the datacenters. Consul needs no token for them, so its clients
+# send none.
+CONSUL_STATUS = Operation(name="consul", permission=None, read_limit="unaffected")
+# A token with only ``read`` is admitted, and its lists of keys are empty. Applications that look for optional settings
+# below a prefix need that response, rather than a denial, to start.
 CONSUL_READ_KEYS = Operation(
     name="consul-kv", permission="read", read_limit="unaffected", alternative="read-keys", waits=True
 )

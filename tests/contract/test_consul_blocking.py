@@ -7,7 +7,10 @@ import pytest
 
 from artemis.health.commands import CheckedRegistration, RegisterChecked
 from jepsen_lite.waiting import until_async
+from tests.support.consul_agent import SETTINGS, WEB, A, Host, put
+from tests.support.http import Api
 from tests.support.linked_node import LinkedNode, at, in_failover
+from tests.support.loopback import LoopbackCluster
 from tests.support.sockets import played
 
 
@@ -74,6 +77,46 @@ async def test_the_list_of_checks_shows_a_permanent_instance_that_moves():
     before, waiting = await watch(linked, "health/state/any")
     linked.commit(RegisterChecked((CheckedRegistration(at("lab", "orders", port=81), 0, ()),)))
     assert (await waiting).json() != before.json()
+
+
+WATCHED = ["health/service/web", "catalog/services", "health/state/any", f"catalog/node/{A}", "kv/a", "kv/?recurse"]
+
+
+def lagging_follower(path):
+    """A cluster whose member n2 has missed a removal, the ``get`` of that member, and the indexes before and after."""
+    cluster = LoopbackCluster("n1", "n2")
+    leader, follower = (Host(Api(cluster[name], SETTINGS), A, x_artemis_timeout_ms="200") for name in ("n1", "n2"))
+    path += "&" if "?" in path else "?"
+
+    def get(query, host=follower):
+        return asyncio.run(host.sending("GET", f"{path}{query}"))
+
+    for target, body in ("agent/service/register", WEB), ("kv/a", 1), ("kv/b", 1), ("session/create", {}):
+        put(leader, target, body).raise_for_status()
+    before = get("", leader).headers["x-consul-index"]
+    cluster["n2"].follows = False
+    for target, body in ("agent/service/deregister/web-1", None), ("kv/a", 2), ("session/create", {}):
+        put(leader, target, body).raise_for_status()
+    return cluster, get, before, get("", leader).headers["x-consul-index"]
+
+
+@pytest.mark.parametrize("mode", ["", "&stale"])
+@pytest.mark.parametrize("path", [*WATCHED, "session/list"])
+def test_a_member_that_lags_never_takes_a_watcher_back_in_time(path, mode):
+    cluster, get, before, after = lagging_follower(path)
+    cluster["n2"].cut_off = True
+    assert get(f"index={after}&wait=10ms{mode}").status_code in (500, 503)
+    # It still serves those who have seen no more than it has.
+    assert get(f"index={before}&wait=10ms&stale").headers["x-consul-index"] == before
+    cluster["n2"].cut_off = False
+    assert get(f"index={after}&wait=10ms{mode}").headers["x-consul-index"] == after
+
+
+@pytest.mark.parametrize("mode", ["", "&stale"])
+@pytest.mark.parametrize("path", WATCHED)
+def test_a_watcher_from_another_cluster_gets_a_lower_index_that_a_quorum_confirms(path, mode):
+    _, get, _, after = lagging_follower(path)
+    assert get(f"index=1000&wait=10ms{mode}").headers["x-consul-index"] == after
 
 
 # APISIX reads its upstreams again when one of these two queries returns.

@@ -258,13 +258,14 @@ def client(secured, name, right="none", **prefixes):
     return Consul(secured.site.app, secured.admin.post("tokens/create", id=name, right=right, **prefixes)["token"])
 
 
-def test_readers_without_a_prefix_find_no_key_as_before(secured):
+def test_readers_without_a_prefix_get_empty_lists_and_no_key(secured):
     secured.admin.put("config/application/password", b"secret")
     for reader in Consul(secured.site.app), client(secured, "spring", "register"):
-        for path in "kv/config/application/?recurse", "kv/config/application/password":
+        for path in "kv/config/application/?recurse", "kv/config/application/?keys":
             response = reader.get(path)
             assert (response.status_code, response.headers["x-consul-index"]) == (404, "1")
             assert "read_keys" in response.headers["warning"]
+        assert reader.get("kv/config/application/password").status_code == 403
         for request in ("PUT", "kv/a"), ("PUT", "session/create"), ("PUT", "txn", [kv("get-tree", "config/")]):
             assert reader.send(*request).status_code in (401, 403)
         node = {"Node": {"Verb": "delete", "Node": {"Node": "n1"}}}
@@ -276,7 +277,10 @@ def test_a_token_reaches_its_prefixes_and_sessions_only(secured):
         secured.admin.put(key)
     own, other = client(secured, "a", write_keys=["config/a/"]), client(secured, "b", write_keys=["config/"])
     assert own.get("kv/config/?keys").json() == ["config/a/1"]
-    assert own.entry("config/b/1") is None
+    assert (own.get("kv/config/a/1").status_code, own.get("kv/config/a/missing").status_code) == (200, 404)
+    for path in "config/b/1", "config/b/missing", "config/b/1?raw", "config/b/1?index=9&wait=1m", "config/b/1?stale":
+        response = own.get(f"kv/{path}")
+        assert (response.status_code, response.text.startswith("Permission denied")) == (403, True)
     session = other.session()
     for method, path, body in (
         ("PUT", "kv/config/b/1", None),

@@ -19,6 +19,7 @@ from tests.support.http import camel_instance, snake_instance
 OPEN = {
     *("/health", "/livez", "/readyz", "/openapi.json", "/openapi.html", "/api/whoami", "/artemis/api/whoami"),
     *(f"{prefix}/api/status/node{suffix}" for prefix in ("", "/artemis") for suffix in ("", ".json")),
+    *("/v1/status/leader", "/v1/status/peers", "/v1/catalog/datacenters"),
 }
 """What everybody may ask: whether the node works, what its API looks like, and who the caller is."""
 CONSOLE = {"/", "/ui", "/ui/{page}"}
@@ -46,7 +47,8 @@ def test_each_door_opens_for_its_right_and_those_above_it_only(part: int) -> Non
     for (method, path), right in sorted(doors.items())[part::7]:
         body: object = {} if method == "POST" else None
         refused = site.ask(path, body, method=method).status_code
-        assert (refused == 401) == (right is not None), path
+        # Without a token, Consul's list of services is empty.
+        assert (refused == 401) == (right is not None and path != "/v1/catalog/services"), path
         for held in headers:
             if "export" in (held, right):
                 opens = right in (None, held)

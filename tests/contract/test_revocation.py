@@ -156,7 +156,8 @@ class Calls:
     async def _poll(self, url):
         response = await (self.post("user", url, wait_ms=20_000, **self.waiting) if url == ACQUIRE else self.get(url))
         # The claim was stored before the wait, so the client must not be told that nothing has happened.
-        if response.status_code == 401 and (url != ACQUIRE or response.headers["x-artemis-outcome"] == "unknown"):
+        is_denied = response.status_code == 401 or (response.status_code == 403 and "ACL not found" in response.text)
+        if is_denied and (url != ACQUIRE or response.headers["x-artemis-outcome"] == "unknown"):
             return "denied"
         return "data" if response.is_success and LATER in response.text else response.text
 

@@ -20,7 +20,7 @@ from artemis.api.config.settings import HttpSettings
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import Refusal
-from artemis.api.http.routing import ApiRoute, Handler, always
+from artemis.api.http.routing import ApiRoute, Handler, UnauthenticatedHandler, always
 from artemis.api.protocols.common.responses import error_response, status_response
 from artemis.api.protocols.dialects import DialectPolicy, ResponseKind
 from artemis.api.protocols.dialects.java import JAVA
@@ -93,7 +93,9 @@ def _api_route(deps: Dependencies, spec: RouteSpec, prefix: str, suffix: str) ->
     )
 
 
-def foreign_routes(deps: Dependencies, specs: Iterable[RouteSpec]) -> Iterator[ApiRoute]:
+def foreign_routes(
+    deps: Dependencies, specs: Iterable[RouteSpec], on_unauthenticated: UnauthenticatedHandler | None = None
+) -> Iterator[ApiRoute]:
     """Routes that emulate another product's API, such as Consul's. Its clients may add a trailing slash, need not
     accept JSON, and expect errors as HTTP status codes."""
     for spec in specs:
@@ -101,7 +103,8 @@ def foreign_routes(deps: Dependencies, specs: Iterable[RouteSpec]) -> Iterator[A
         if not spec.path.endswith(":path}"):
             suffixes.append("/")
         for suffix in suffixes:
-            route = _route(spec, suffix, on_refusal=partial(status_response, deps), json_only=False)
+            on_refusal = partial(status_response, deps)
+            route = _route(spec, suffix, on_refusal=on_refusal, on_unauthenticated=on_unauthenticated, json_only=False)
             route.include_in_schema = not suffix
             yield route
 

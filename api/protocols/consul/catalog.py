@@ -357,19 +357,18 @@ class CatalogRoutes:
 
     async def datacenters(self, request: ApiRequest) -> ApiResponse:
         """The region of this node, and the imported ones."""
-        return (await self._queries.local(request)).response(orjson.dumps(self._queries.datacenters()))
+        return (await self._queries.public(request)).response(orjson.dumps(self._queries.datacenters()))
 
     async def leader(self, request: ApiRequest) -> ApiResponse:
         """The address of the leader; empty if none is known."""
         self._queries.require_datacenter(request.parameters.get("dc"))
-        result = await self._queries.local(request)
-        member = self._catalog.members.get(result.read.status.leader_id or "")
-        return result.response(orjson.dumps((member and Url(member.url).address) or ""))
+        result = await self._queries.public(request)
+        return result.response(orjson.dumps(self._queries.leader_address(result)))
 
     async def peers(self, request: ApiRequest) -> ApiResponse:
         """The addresses of all members."""
         self._queries.require_datacenter(request.parameters.get("dc"))
-        result = await self._queries.local(request)
+        result = await self._queries.public(request)
         members = self._catalog.members.values()
         return result.response(orjson.dumps([Url(member.url).address for member in members]))
 

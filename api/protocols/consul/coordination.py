@@ -24,6 +24,7 @@ from artemis.api.protocols.common.long_poll import client_gone
 from artemis.api.protocols.common.responses import http_error, refusal_for
 from artemis.api.protocols.consul.queries import STALE, BlockingRead, Queries, known_index, reject_unsupported
 from artemis.api.service.consul.draft import Write
+from artemis.api.service.consul.keys import EMPTY_INDEX
 from artemis.api.service.consul.sessions import SessionRefused
 from artemis.api.service.context import Deadline
 from artemis.api.service.coordination.wakeups import Topic, Wait
@@ -142,12 +143,12 @@ class Coordination:
 
     # Reads
 
-    async def read(self, request: ApiRequest, *, may_fall_back: bool = False) -> ReadResult:
-        """Wait until the state is as current as the request asks for.
+    async def read(self, request: ApiRequest, seen_revision: int = 0, *, may_fall_back: bool = False) -> ReadResult:
+        """Wait until the state is as current as the request asks for, and as ``seen_revision``.
 
         ``may_fall_back``: without a quorum, serve a request that names no consistency mode from the local state.
         """
-        options, deadline = request.parsed(self._queries.read_options), self._deadline(request)
+        options, deadline = self._queries.read_options_after(request, seen_revision), self._deadline(request)
         falls_back = may_fall_back and options.may_fall_back
 
         async def attempt() -> ReadResult:
@@ -163,7 +164,8 @@ class Coordination:
         """Return the result of ``look`` once its index exceeds that of the request, or the wait is over."""
         query = request.parameters
         known, wait_s = known_index(query), self._queries.wait_ms(query) / 1000
-        read, view = await self.read(request, may_fall_back=may_fall_back), look()
+        read = await self.read(request, 0 if known == EMPTY_INDEX else known, may_fall_back=may_fall_back)
+        view = look()
         # Return at once if the client's index is outdated, or predates a restore from backup: the client may then have
         # seen writes that the backup lacks.
         if known < view.consul_index or (known > view.consul_index > 1 and self._predates_restore(known)):
@@ -183,7 +185,7 @@ class Coordination:
                 is_over = gone.done() or wakeups.is_draining or clock() >= ends_at - RETRY_S / 5
                 if has_changed or is_over:
                     view = look()
-                    # No topic means that the caller may read no key, perhaps because its token was revoked meanwhile.
+                    # No topic means that the caller may read no key, perhaps because its token was changed meanwhile.
                     if is_over or view.consul_index > known or view.topic is None:
                         break
         finally:

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 from starlette.exceptions import HTTPException
 
+from artemis.api.config.addresses import Url
 from artemis.api.http.auth import verify
 from artemis.api.http.compression import GZIP_HEADERS
 from artemis.api.http.dependencies import Dependencies
@@ -160,6 +161,11 @@ class Queries:
         """This cluster's region, and then the imported ones by name."""
         return [self.datacenter, *sorted(self._imports.regions)]
 
+    def leader_address(self, result: BlockingRead) -> str:
+        """The HTTP address of the leader; empty if none is known."""
+        member = self._catalog.members.get(result.read.status.leader_id or "")
+        return "" if member is None else Url(member.url).address
+
     def region_of(self, name: str | None) -> str | None:
         """The imported region with this name, or None for this datacenter."""
         if name is None:
@@ -185,8 +191,13 @@ class Queries:
         """A read that an agent would serve from its own state: it ignores the datacenter, and does not block."""
         return BlockingRead(await self._wait_for_read(request), self._consul_index(None, None))
 
-    async def _wait_for_read(self, request: ApiRequest) -> ReadResult:
+    async def public(self, request: ApiRequest) -> BlockingRead:
+        """As ``local``, for a route that needs no permission."""
         read = await wait_for_read(self._deps, request.parsed(self.read_options))
+        return BlockingRead(read, self._consul_index(None, None))
+
+    async def _wait_for_read(self, request: ApiRequest, seen_revision: int = 0) -> ReadResult:
+        read = await wait_for_read(self._deps, self.read_options_after(request, seen_revision))
         verify(request.grant)  # the token's read scope may have changed during the wait
         return read
 
@@ -215,7 +226,7 @@ class Queries:
         # Have the quorum round now, unless it can run during the wait.
         read = None
         if wait is None or not self._may_share_round(request, service, wait, known):
-            read = await self._wait_for_read(request)
+            read = await self._wait_for_read(request, seen_revision=known - 1)
             if wait is not None and read.level == "stale":
                 wait.restart()  # a member that lags has the whole wait to catch up
 
@@ -285,7 +296,7 @@ class Queries:
     ) -> bool:
         """Whether the client has the current body. The result holds until the caller's next await."""
         if known > _index_of(self._catalog.revision):
-            return False  # the index comes from another cluster
+            return False  # a quorum has confirmed that the index comes from another cluster
         is_up_to_date = self._consul_index(service, named) <= known
         if names is None:
             return is_up_to_date
@@ -343,6 +354,17 @@ class Queries:
     async def read_again(self) -> ReadResult:
         """Read after a wait, without another read barrier: the state was current, and has only advanced."""
         return await wait_for_read(self._deps, STALE)
+
+    def read_options_after(self, request: ApiRequest, seen_revision: int) -> ReadOptions:
+        """The options of a read whose client has already seen a revision, perhaps on another member.
+
+        If this member has not applied that revision, its local state would take the client back in time, even with
+        ``stale``. Only a quorum can tell whether the member lags, or the revision is from another cluster.
+        """
+        options = request.parsed(self.read_options)
+        if seen_revision <= self._catalog.revision:
+            return options
+        return ReadOptions("linearizable", 0, None, self._deps.options.default_deadline)
 
     def read_options(self, request: ApiRequest) -> ReadOptions:
         """Validate the parameters of a read, and translate its consistency mode.

@@ -20,6 +20,7 @@ from artemis.api.protocols.components import Components
 from artemis.api.protocols.consul.agent import AgentRoutes
 from artemis.api.protocols.consul.catalog import CatalogRoutes
 from artemis.api.protocols.consul.coordination import Coordination
+from artemis.api.protocols.consul.denials import on_unauthenticated
 from artemis.api.protocols.consul.filtering import Filters
 from artemis.api.protocols.consul.hosts import Hosts
 from artemis.api.protocols.consul.kv import KeyRoutes
@@ -78,7 +79,7 @@ def routes(components: Components) -> Iterator[BaseRoute]:
     ]
     if not deps.settings.consul:
         specs = [replace(spec, handler=_disabled) for spec in specs]
-    yield Mount("/v1", routes=list(foreign_routes(deps, specs)))
+    yield Mount("/v1", routes=list(foreign_routes(deps, specs, partial(on_unauthenticated, deps))))
 
 
 def _writes(writes: WriteRoutes) -> Iterator[RouteSpec]:
@@ -134,7 +135,6 @@ def _reads(catalog: CatalogRoutes, agent: AgentRoutes) -> Iterator[RouteSpec]:
         "/catalog/nodes": catalog.catalog_nodes,
         "/catalog/node" + NAME: catalog.catalog_node,
         "/catalog/node-services" + NAME: catalog.catalog_node_services,
-        "/catalog/datacenters": catalog.datacenters,
         "/agent/self": agent.describe_self,
         "/agent/members": agent.members,
         "/agent/services": agent.services,
@@ -142,10 +142,14 @@ def _reads(catalog: CatalogRoutes, agent: AgentRoutes) -> Iterator[RouteSpec]:
         "/agent/service" + NAME: agent.service,
         "/agent/health/service/id" + NAME: agent.health_by_id,
         "/agent/health/service/name" + NAME: agent.health_by_name,
+    }.items():
+        yield _read_spec(path, handler, operations.CONSUL_READ)
+    for path, handler in {
+        "/catalog/datacenters": catalog.datacenters,
         "/status/leader": catalog.leader,
         "/status/peers": catalog.peers,
     }.items():
-        yield _read_spec(path, handler, operations.CONSUL_READ)
+        yield _read_spec(path, handler, operations.CONSUL_STATUS)
 
 
 def _read_spec(path: str, handler: Handler, operation: Operation) -> RouteSpec:

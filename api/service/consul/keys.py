@@ -12,7 +12,7 @@ from artemis.api.service.context import CallContext
 from artemis.api.service.coordination.keys import audit_fields
 from artemis.api.service.coordination.limits import NAME_BYTES_MAX
 from artemis.api.service.coordination.wakeups import Topic
-from artemis.api.service.errors import SessionNotFound
+from artemis.api.service.errors import PermissionDenied, SessionNotFound
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE
 from artemis.api.service.writes.commit import commit
@@ -58,19 +58,22 @@ class ConsulKeys:
     # Reads. The caller has waited for the consistency that it needs.
 
     def view(self, principal: Principal | None, topic: Topic) -> KeyView:
-        """The entries for a key or prefix.
+        """The entries for a key or prefix. A listing omits the keys that ``principal`` may not read.
 
-        Keys that ``principal`` may not read look absent.
+        For a single such key, it raises ``PermissionDenied``: an application would take its absence for a reason to
+        start with its default settings.
         """
         authorizer, keys = self._services.authorizer, self._node.registry.keys
         denial = authorizer.prefix_denial(principal, "read-keys", topic.name)
+        if denial and topic.kind == "key":
+            raise PermissionDenied(f"Permission denied: {denial}")
         granted = authorizer.visible_prefixes(principal, "read-keys")
         if not granted:
             return KeyView((), EMPTY_INDEX, None, denial)
         latest = max(keys.changes.newest, EMPTY_INDEX)
         if topic.kind == "key":
-            entry = None if denial else keys.by_name.get(topic.name)
-            return KeyView((), latest, topic, denial) if entry is None else KeyView((entry,), entry.revision, topic)
+            entry = keys.by_name.get(topic.name)
+            return KeyView((), latest, topic) if entry is None else KeyView((entry,), entry.revision, topic)
         if len(topic.name) > NAME_BYTES_MAX:  # no key matches, and the search for deletions is quadratic in the length
             return KeyView((), latest, ANY_KEY, denial)
         entries: list[KeyEntry] = []
