@@ -148,7 +148,7 @@ INTERRUPTIONS: Final = 12
 """The state records the services whose last serving instance has failed. A dismissal ends that too
 (``interruptions``)."""
 
-# Format 13, written by version 0.10.0.
+# Format 13, written by version 0.10.0, adds ``RenewService``.
 
 KEY_GRANTS: Final = 13
 """The state records the revision at which each token last gained key prefixes (``Auth.key_grants``)."""
@@ -157,3 +157,6 @@ MINIMUM_OF_ADDRESSES: Final = 13
 (``management.minimum``)."""
 PULL_OUTS_BY_AUTHOR: Final = 13
 """A target has one pull-out for each author, and a bring-back ends that of its author first (``management.part``)."""
+HOST_COVERS_ADDRESS: Final = 13
+"""The checks and the maintenance mode of a declared host also apply to the instances on the node that is named after
+its address (``Nodes.effective``)."""

@@ -198,6 +198,7 @@ EXAMPLES: dict[str, Example] = {
     "POST /api/teams/set": Example({"name": "t", "services": ["t#"], "keys": ["t/#"], "share": "50%", "force": True}),
     "POST /api/teams/delete": Example({"name": "t"}),
     "POST /api/hosts/declare": Example({"name": "h", "address": "10.0.0.2", "metadata": {"k#": "v"}}),
+    "POST /api/hosts/end-maintenance": Example({"name": "h"}, is_refused=True),
     "POST /api/hosts/undeclare": Example({"name": "h"}, is_refused=True),
     "POST /api/members/change": Example({"id": "n1", "change": "lead"}),
     "POST /api/regions/export": Example({"name": "eu", "services": ["s#"], "force": True}),

@@ -95,7 +95,7 @@ def _checks(record: Record, state: State) -> list[tuple[LivenessTest, CheckStatu
 
 def _node_statuses(record: Record, state: State) -> list[CheckStatus]:
     """The statuses of the checks that members run for the node of an instance, and that apply to the instance."""
-    node = state.part(Nodes).get(node_name_of(record.instance))
+    node = state.part(Nodes).effective(node_name_of(record.instance))
     checks = [] if node is None else node.checks_for(record.service_id)
     return [check.status for check in checks if check.status is not None]
 

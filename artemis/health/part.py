@@ -287,12 +287,15 @@ class Health(Part):
         self._carried = ()
         self.census.add(record)
         for check_id in kept:  # the timers of new checks have just started
-            check = self.table.by_id[check_id]
-            if check.status.verdict != "failing":  # a registration is a sign of life, as it is for a lease
-                self._verdicts.restart_timer(check, state)
-            else:
-                self._verdicts.restart_removal(check, state)
+            self.renew(self.table.by_id[check_id], state)
         return record
+
+    def renew(self, check: Check, state: State) -> None:
+        """Count a registration as a sign of life, as it is for a lease. The check keeps its verdict."""
+        if check.status.verdict != "failing":
+            self._verdicts.restart_timer(check, state)
+        else:
+            self._verdicts.restart_removal(check, state)
 
     def _set_checks(self, command: SetChecks, state: State) -> Registered | Refused:
         catalog = self._catalog

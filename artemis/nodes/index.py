@@ -52,7 +52,7 @@ def _of_agent(address: str) -> tuple[Name, Name]:
 class NameIndex:
     """Maps names to instance keys, and remembers the departures.
 
-    An agent API call may refer to another host's service if its id is unique in the cluster. That fallback is denied to
+    An agent API call may refer to a service whose host is unknown, if no other has its id. That fallback is denied to
     a host that once had the id itself: its late or repeated deregistration would remove the remaining replica.
     Departures are bounded. If one is evicted while its id is in use, the id becomes *contested*: every host counts as
     departed until the last service with that id is gone.

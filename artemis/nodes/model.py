@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from artemis.catalog.alarms import Alarm, Scope, covers
 from artemis.health.commands import TtlVerdict
 from artemis.health.definitions import CheckDefinition
-from artemis.model import CheckStatus, Instance, canonical
+from artemis.model import CheckStatus, Instance, InstanceKey, canonical
 from artemis.nodes.registrations import STATUS_OF, CatalogNode, Check, Status
 from artemis.part import Command, Precondition
 
@@ -221,6 +221,13 @@ class ReportChecks(Command, frozen=True, tag=44):
 
     def work(self) -> int:
         return len(self.reports)
+
+
+class RenewService(Command, frozen=True, tag=46):
+    """Restart the timers of a service's checks as its registration would, but without a new revision."""
+
+    since_format = 13
+    key: InstanceKey
 
 
 class NameCount(Precondition, frozen=True, tag=40):

@@ -40,6 +40,7 @@ from artemis.nodes.model import (
     NodeCheckCount,
     NodeEntry,
     NodeIs,
+    RenewService,
     ReportChecks,
     SetMemberMeta,
     edited,
@@ -58,7 +59,7 @@ of the log format."""
 EXACT_MOVES_MAX = 1_000
 """On a node with more services, the bytes that a longer address adds to each are estimated. Part of the log format."""
 
-_Step = EditNode | DeleteNode | DeclareHost | ReportChecks
+_Step = EditNode | DeleteNode | DeclareHost | ReportChecks | RenewService
 _Condition = NameCount | NodeIs | NodeAddressIs | NodeCheckCount | CheckExists | HostIs
 
 _INITIAL: dict[str, Verdict] = {"passing": "passing", "warning": "warning", "critical": "starting"}
@@ -162,7 +163,7 @@ class Nodes(Part):
     name = "nodes"
     since_format = 7
     commands = (ReportChecks, SetMemberMeta)
-    steps = (EditNode, DeleteNode, DeclareHost, ReportChecks)
+    steps = (EditNode, DeleteNode, DeclareHost, ReportChecks, RenewService)
     conditions = (NameCount, NodeIs, NodeAddressIs, NodeCheckCount, CheckExists, HostIs)
 
     def __init__(self, state: State) -> None:
@@ -178,6 +179,8 @@ class Nodes(Part):
         """The setting ``consul_node_meta`` of the members that have one, by canonical name. Read only."""
         self._entries: dict[str, NodeEntry] = {}
         self._is_upgraded = False
+        self._hosts_cover_addresses = False
+        """Whether the state has reached ``formats.HOST_COVERS_ADDRESS``."""
         self._unmigrated: dict[str, dict[InstanceKey, NodeEntry]] = {}
         """The nodes that are still instances, by name and key. One node may have several keys if members in different
         regions registered it."""
@@ -185,7 +188,7 @@ class Nodes(Part):
         self.instances_revision = 0
         """A revision after which no instance of ``NODES_SERVICE`` has changed. Not replicated."""
         self.first_hidden_lease_ids: dict[str, dict[FailureKey, int]] = {}
-        """By node and failure, the lease id of the first registration after that failure began. Only for reports. It
+        """By node and failure, the lowest lease id that has registered since that failure began. Only for reports. It
         lacks the failures that began before ``formats.FAILURE_ORDER``."""
         self._pull_outs: list[Target] = []
         self._converted_checks: list[int] = []
@@ -218,6 +221,23 @@ class Nodes(Part):
             return max(self._unmigrated[name].values(), key=_revision_of)
         return self._entries.get(name)
 
+    def effective(self, name: str) -> NodeEntry | None:
+        """The node with the checks and the maintenance mode that apply to its instances.
+
+        Instances of other protocols stay on the node that is named after their address, even if that address is a
+        declared host. That node therefore inherits from the declared one whatever it does not mirror.
+        """
+        entry = self.get(name)
+        declared = self.hosts.name_by_address.get(canonical(name)) if self._hosts_cover_addresses else None
+        if declared is None or declared == canonical(name):
+            return entry
+        host = self._entries[declared]
+        entry = entry or NodeEntry(canonical(name), host.revision)
+        mirrored = {(each.scope, canonical(each.check.id)) for each in entry.checks if each.definition is not None}
+        inherited = [each for each in host.checks if (each.scope, canonical(each.check.id)) not in mirrored]
+        maintenance = host.maintenance if entry.maintenance is None else entry.maintenance
+        return replace(entry, checks=(*entry.checks, *inherited), maintenance=maintenance)
+
     def frozen(self) -> list[NodeEntry]:
         """All nodes as they are now."""
         return [*self._entries.values(), *filter(None, map(self.get, self._unmigrated))]
@@ -246,7 +266,7 @@ class Nodes(Part):
         verdict = record.node_verdict
         if verdict != "failing":
             return verdict or "passing"
-        entry = self.get(node_name_of(record.instance))
+        entry = self.effective(node_name_of(record.instance))
         return "critical" if entry is None or entry.maintenance is None else "maintenance"
 
     # Following the catalog
@@ -319,6 +339,17 @@ class Nodes(Part):
         self._take_verdicts(state)
         return Reported(state.revision, tuple(skipped))
 
+    def _renew(self, key: InstanceKey, state: State) -> Configured:
+        if (record := self._catalog.find_own(key)) is not None:
+            for check in self._health.checks_of(record):
+                self._health.renew(check, state)
+            # A new host at a former host's address often sends the same registration. It keeps its lease id, so move
+            # the boundary, or the report would not show that the node hides it.
+            name = node_name_of(record.instance)
+            if first_ids := self.first_hidden_lease_ids.get(name):
+                self.first_hidden_lease_ids[name] = {each: min(first_ids[each], record.lease_id) for each in first_ids}
+        return Configured(state.revision)
+
     def holds(self, condition: _Condition, state: State) -> bool:
         if isinstance(condition, NameCount):
             found = chain.from_iterable(self.index.find(name, condition.within) for name in condition.names)
@@ -336,7 +367,7 @@ class Nodes(Part):
         return (None if description is None else description.node.address) == condition.address
 
     def plan(self, step: _Step, plan: Plan, state: State) -> RefusalReason | None:
-        if isinstance(step, ReportChecks):
+        if isinstance(step, ReportChecks | RenewService):
             return None
         name, entries = canonical(step.name), plan.ledger(_NodeLedger).entries
         before = entries.get(name) or self.get(name) or NodeEntry(name)
@@ -381,18 +412,24 @@ class Nodes(Part):
     def perform(self, step: _Step, state: State) -> Configured | Reported:
         if isinstance(step, ReportChecks):
             return self._report(step, state)
+        if isinstance(step, RenewService):
+            return self._renew(step.key, state)
         name = canonical(step.name)
         self._take_verdicts(state)
         self._migrate(name, state)
         former = self._entries.get(name) or NodeEntry(name)
         if isinstance(step, DeclareHost):
             if self.hosts.address_by_name.get(name) != step.address:
+                left_address = self.hosts.address_by_name.get(name)
                 self.hosts.put(name, step.address)
                 self._publish(replace(with_host(former, step.address), revision=state.revision + 1), state)
+                self._update_address(left_address, state)
             return Configured(state.revision)
         entry = edited(former, step)
         if entry.unlimited_description is None:
+            left_address = self.hosts.address_by_name.get(name)
             self.hosts.put(name, None)
+            self._update_address(left_address, state)
         if entry != former and not (entry.is_empty and former.is_empty):
             checks = tuple([self._started(name, each, state) for each in entry.checks])
             self._publish(replace(entry, revision=state.revision + 1, checks=checks), state)
@@ -431,6 +468,20 @@ class Nodes(Part):
         self.sweep.add(entry.name, state)
         for part in state.node_parts:
             part.on_node_changed(entry.name, removed=False)
+        self._update_address(self.hosts.address_by_name.get(entry.name), state)
+
+    def _update_address(self, address: str | None, state: State) -> None:
+        """Queue the instances at an address, because the host that is declared for it has changed or is gone."""
+        if address is not None and self._hosts_cover_addresses:
+            self._set_alarms(address)
+            self.sweep.add(address, state)
+
+    def _set_alarms(self, name: str) -> None:
+        entry = self.effective(name) if name in self.hosts.name_by_address else self._entries.get(name)
+        if entry is not None and (alarms := entry.alarms()):
+            self._catalog.alarms[name] = alarms
+        else:
+            self._catalog.alarms.pop(name, None)
 
     def _note_failures(self, entry: NodeEntry) -> None:
         """Update ``first_hidden_lease_ids`` for a node that is about to be stored."""
@@ -458,10 +509,7 @@ class Nodes(Part):
             self._entries.pop(name, None)
         else:
             self._entries[name] = entry
-        if alarms := entry.alarms():
-            catalog.alarms[name] = alarms
-        else:
-            catalog.alarms.pop(name, None)
+        self._set_alarms(name)
 
     def _take_verdicts(self, state: State) -> None:
         """Copy the changed statuses of node checks from the health table into the nodes' entries."""
@@ -479,6 +527,8 @@ class Nodes(Part):
                 return
             migration.recall_departures(self.index, state)
             self._begin_migration(state)
+        if not self._hosts_cover_addresses and state.log_format >= formats.HOST_COVERS_ADDRESS:
+            self._cover_addresses(state)
         self._take_verdicts(state)
         if not self.has_work(state.clock_ms):
             return
@@ -493,6 +543,15 @@ class Nodes(Part):
             migration.add_removal(self._converted_checks.pop(), state)
             room -= 2 * CHANGE_WEIGHT
         state.work += (WORK_PER_ENTRY - room) // 2
+
+    def _cover_addresses(self, state: State) -> None:
+        """Begin to follow ``formats.HOST_COVERS_ADDRESS``."""
+        self._hosts_cover_addresses = True
+        for name, address in sorted(self.hosts.address_by_name.items()):
+            entry = self._entries[name]
+            if entry.checks or entry.maintenance is not None:
+                self.revision = state.next_revision()
+                self._update_address(address, state)
 
     def has_work(self, clock_ms: int) -> bool:
         is_migrating = self._unmigrated or self._pull_outs or self._converted_checks
@@ -587,6 +646,9 @@ class Nodes(Part):
         if state.log_format >= formats.DECLARED_HOSTS:
             for _ in range(reader.row(int)):
                 self.hosts.put(*reader.row(tuple[str, str]))
+        self._hosts_cover_addresses = state.log_format >= formats.HOST_COVERS_ADDRESS
+        for address in self.hosts.name_by_address:
+            self._set_alarms(address)
         if state.log_format >= formats.RESERVED_MOVES:
             for _ in range(reader.row(int)):
                 self._catalog.reserve(*reader.row(tuple[InstanceKey, int]), state)

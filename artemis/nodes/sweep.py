@@ -102,6 +102,14 @@ class NodeSweep:
         named = filter(leases.__contains__, self.by_machine_name.get(bucket))
         return sorted(set(chain(named, [record.lease_id for record in self._catalog.in_bucket(bucket)])))
 
+    def will_remove(self, record: Record) -> bool:
+        """Whether the node of a record was deleted, and the sweep has yet to remove the record."""
+        if not len(self):
+            return False
+        name = node_name_of(record.instance)
+        jobs = (self.state.current, self.state.waiting.get(name))
+        return any(job is not None and job.name == name and _is_removed(record, job) for job in jobs)
+
     def add(self, name: str, state: State, removed: Scope | None = None) -> None:
         """Queue a node that has just changed. ``removed``: also remove its present instances in this scope."""
         waiting = self.state.waiting

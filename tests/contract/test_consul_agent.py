@@ -7,9 +7,14 @@ import asyncio
 import logging
 
 import pytest
+from msgspec.structs import replace
 
+from artemis.api.config.addresses import IpNetwork
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.consul import reading
+from artemis.nodes.model import DeleteNode, RenewService
+from artemis.nodes.sweep import NodeSweep
+from artemis.transactions import Transaction
 from jepsen_lite.waiting import until_async
 from tests.support import old_logs
 from tests.support.access import Site
@@ -72,6 +77,119 @@ def test_registering_again_restarts_the_time_until_removal(api, a, cluster, agai
     assert len(api.get("/v1/catalog/service/web").json()) == 1
     cluster.advance(2_000)
     assert api.get("/v1/catalog/service/web").json() == []
+
+
+PROBE = {"HTTP": "http://localhost:8080/", "Interval": "10ms"}
+
+
+@pytest.mark.parametrize("query", ["", "?replace-existing-checks"])
+@pytest.mark.parametrize("report", [None, "pass", "warn", "fail"])
+@pytest.mark.parametrize(
+    "checks", [[], [{"TTL": "15s", "Status": "warning"}], [{"TTL": "1ms"}], [{"TTL": "15s"}, PROBE]], ids=str
+)
+def test_an_identical_registration_changes_nothing_that_a_watcher_sees(api, a, cluster, checks, report, query):
+    body = WEB | {"Check": None, "Checks": [each | {"CheckID": f"c{n}"} for n, each in enumerate(checks)]}
+    a.put("service/register", body).raise_for_status()
+    if report is not None and checks:
+        a.put(f"check/{report}/c0").raise_for_status()
+
+    def seen():
+        response = api.get("/v1/health/service/web")
+        return response.headers["x-consul-index"], response.json(), cluster["n2"].registry.revision
+
+    before = seen()
+    a.put(f"service/register{query}", body).raise_for_status()
+    assert seen() == before
+    a.put(f"service/register{query}", body | {"Tags": ["new"]}).raise_for_status()
+    assert all(now != then for now, then in zip(seen(), before, strict=True))
+
+
+def test_an_identical_registration_restarts_the_ttl(api, a, cluster):
+    for _ in range(4):
+        a.register()
+        cluster.advance(14_000)
+        assert addresses(api) == [A]
+    cluster.advance(2_000)
+    a.register()
+    assert addresses(api) == []
+    assert cluster["n1"].registry.state_digest() == cluster["n2"].registry.state_digest()
+
+
+def test_an_identical_registration_is_a_renewal_only_from_its_format():
+    cluster = LoopbackCluster("n1", log_format=RenewService.since_format - 1)
+    a = Host(Api(cluster["n1"], SETTINGS), A)
+    revisions = []
+    for log_format in (cluster.log_format, cluster.log_format, RenewService.since_format):
+        cluster.log_format = log_format
+        cluster.advance(1)
+        a.register().raise_for_status()
+        revisions.append(cluster["n1"].registry.revision)
+    assert revisions[0] < revisions[1] == revisions[2]
+
+
+def test_an_identical_registration_outlasts_the_pending_removal_of_its_node(api, a, cluster, monkeypatch):
+    a.register()
+    with monkeypatch.context() as patch:
+        patch.setattr(NodeSweep, "advance", lambda _sweep, room, *_: room)
+        cluster.sweeps = False
+        asyncio.run(cluster["n1"].propose(Transaction((), (DeleteNode(A),)), timeout_ms=1_000))
+        a.register().raise_for_status()
+    cluster.advance(1)
+    assert (len(cluster["n1"].registry.nodes.sweep), addresses(api)) == (0, [A])
+
+
+def test_an_identical_registration_undoes_what_another_protocol_has_changed(api, a):
+    a.register()
+    assert api.send("PUT", "/eureka/apps/WEB/web-1/metadata?color=blue").status_code == 200
+    assert listed(api)[0]["metadata"] == {"color": "blue"}
+    a.register()
+    assert not listed(api)[0].get("metadata")
+
+
+TTL = {"TTL": "15s"}
+
+
+@pytest.mark.parametrize("check", [TTL, PROBE], ids=["ttl", "probe"])
+@pytest.mark.parametrize(
+    ("fields", "of_check", "cause"),
+    [
+        ({"Namespace": "other"}, {}, "Namespace"),
+        ({"Partition": "other"}, {}, "Partition"),
+        ({"Adress": A}, {}, "Adress"),
+        ({"Address": "0.0.0.0"}, {}, "Address"),
+        ({"Weights": {"Passing": 0}}, {}, "Weights.Passing"),
+        ({"Kind": "connect-proxy"}, {}, "Connect"),
+        ({}, {"Status": "up"}, "Status"),
+        ({}, {"Args": ["true"]}, "Args"),
+        ({}, {"TCP": f"{A}:1"}, "exactly one"),
+    ],
+)
+def test_an_invalid_field_is_refused_whatever_the_check(api, a, check, fields, of_check, cause):
+    response = a.register(Check=check | of_check, **fields)
+    assert (response.status_code, cause in response.json()["message"]) == (400, True)
+    assert api.get("/v1/catalog/service/web").json() == []
+    assert a.register(Check=check, Namespace="default", Adress="").status_code == 200
+
+
+@pytest.mark.parametrize("weight", ["0", "2"])
+@pytest.mark.parametrize("protocol", ["native", "eureka"])
+def test_an_instance_with_the_weight_0_is_critical_and_no_response_has_that_weight(api, a, protocol, weight):
+    if protocol == "native":
+        instance = snake_instance("web", "i", ip=A, machine_name=None, metadata={"weight": weight})
+        api.post("/api/registry/register", {"instances": [instance]}).raise_for_status()
+    else:
+        info = {"instanceId": "i", "app": "WEB", "hostName": A, "ipAddr": A, "metadata": {"weight": weight}}
+        info |= {"port": {"$": 80, "@enabled": "true"}, "status": "UP"}
+        info["dataCenterInfo"] = {"@class": "com.netflix.appinfo.MyDataCenterInfo", "name": "MyOwn"}
+        api.post("/eureka/apps/WEB", {"instance": info}).raise_for_status()
+    assert len(a.get("health/service/web?passing")) == (weight != "0")
+    assert len(a.get("health/state/critical")) == (weight == "0")
+    weights = [
+        a.get("health/service/web")[0]["Service"]["Weights"],
+        a.get("catalog/service/web")[0]["ServiceWeights"],
+        a.get(f"catalog/node/{A}")["Services"]["i"]["Weights"],
+    ]
+    assert [each["Passing"] for each in weights] == [int(weight) or 1] * 3
 
 
 def test_a_warning_keeps_the_instance_in_other_views(api, a):
@@ -168,25 +286,95 @@ CALLS = {
 }
 
 
+REACHING_CALLS = [path for path, is_listed in CALLS.items() if not is_listed]
+
+
+@pytest.mark.parametrize("owners", [[A], [A, B]])
 @pytest.mark.parametrize("path", CALLS)
-def test_another_host_is_told_how_to_name_one_of_several_instances(api, a, b, path):
-    a.register(Check={"TTL": "15s", "Status": "passing"})
-    b.register(Check={"TTL": "15s", "Status": "passing"})
+def test_a_bare_id_never_reaches_another_host_and_the_response_says_how_to_name_it(api, path, owners):
+    for each in owners:
+        Host(api, each).register()
     revision, operator = api.app.state.deps.node.registry.revision, Host(api, C)
     response = operator.put(path.format(""))
-    assert response.status_code == (404 if path.startswith("check/deregister") else 409)
-    assert all(part in response.json()["message"] for part in (f"web-1@{A}", B, C, "consul_trusted_proxies"))
+    assert response.status_code == 404
+    assert all(part in response.json()["message"] for part in (f"web-1@{A}", *owners, C, "consul_trusted_proxies"))
     assert api.app.state.deps.node.registry.revision == revision
     assert operator.put(path.format(f"@{A}")).status_code == 200
-    assert addresses(api) == ([A, B] if CALLS[path] else [B])
+    assert addresses(api) == (owners if CALLS[path] else owners[1:])
     assert api.app.state.deps.node.registry.revision > revision
 
 
-@pytest.mark.parametrize("path", [path for path, is_listed in CALLS.items() if not is_listed])
-def test_the_calls_of_release_0_2_reach_a_unique_id_from_any_host(api, a, path):
-    a.register(Check={"TTL": "15s", "Status": "passing"})
-    assert Host(api, C).put(path.format("")).status_code == 200
+@pytest.mark.parametrize("path", [*CALLS, "service/register{}"])
+def test_no_write_ignores_a_namespace(api, a, path):
+    a.register()
+    path = path.format("") + ("&" if "?" in path else "?")
+    assert a.put(f"{path}ns=other", WEB).status_code == 400
+    assert Host(api, A, x_consul_namespace="other").put(path, WEB).status_code == 400
+    assert addresses(api) == [A]
+    assert a.put(f"{path}ns=default", WEB).status_code == 200
+
+
+def test_a_report_from_another_host_does_not_revive_a_failed_instance(api, a):
+    a.register(Check={"TTL": "15s"})
+    assert Host(api, C).put("check/pass/service:WEB-1").status_code == 404
     assert addresses(api) == []
+    assert a.put("check/pass/service:WEB-1").status_code == 200
+    assert addresses(api) == [A]
+
+
+def trusting(cluster, *networks):
+    return Api(cluster["n1"], replace(SETTINGS, consul_trusted_proxies=tuple(map(IpNetwork, networks))))
+
+
+@pytest.mark.parametrize("path", REACHING_CALLS)
+@pytest.mark.parametrize(
+    ("trusted", "registered_by", "called_through", "is_reached"),
+    [
+        (PROXY, PROXY, PROXY, True),
+        (PROXY, PROXY, None, True),
+        ("10.9.0.0/16", PROXY, PROXY, True),
+        ("127.0.0.1", "127.0.0.1", "127.0.0.1", True),
+        # A network may contain hosts, and local programs call from loopback.
+        ("10.0.0.0/8", A, PROXY, False),
+        ("10.0.0.0/8", A, None, False),
+        ("127.0.0.1", "127.0.0.1", None, False),
+    ],
+)
+def test_a_bare_id_reaches_what_a_proxy_registered_before_it_was_trusted(
+    cluster, path, trusted, registered_by, called_through, is_reached
+):
+    Host(trusting(cluster), registered_by).register()
+    api = trusting(cluster, trusted)
+    caller = Host(api, B) if called_through is None else Host(api, called_through, x_forwarded_for=B)
+    assert asyncio.run(caller.sending("GET", "agent/service/web-1")).status_code == 404
+    assert caller.put(path.format("")).status_code == (200 if is_reached else 404)
+    assert addresses(api) == ([] if is_reached else [registered_by])
+
+
+@pytest.mark.parametrize(
+    ("owner", "caller", "name", "is_dismissed"),
+    [
+        ({"address": A}, {"address": A}, "web-1", True),
+        ({"address": A}, {"address": B}, "web-1", False),
+        ({"address": A}, {"address": B}, f"web-1@{A}", True),
+        ({"address": C}, {"address": A}, "web-1", True),
+        ({"address": PROXY}, {"address": PROXY, "x_forwarded_for": B}, "web-1", True),
+        ({"address": C, "x_forwarded_for": A}, {"address": C, "x_forwarded_for": A}, "web-1", True),
+        ({"address": C, "x_forwarded_for": A}, {"address": C, "x_forwarded_for": B}, "web-1", False),
+    ],
+)
+def test_only_who_could_deregister_an_instance_dismisses_its_loss(api, cluster, owner, caller, name, is_dismissed):
+    Host(api, **owner).register(Address=A, Check=WEB["Check"] | {"DeregisterCriticalServiceAfter": "1m"})
+    cluster.advance(16_000)
+    cluster.advance(61_000)
+
+    def lost():
+        return "web" in api.get("/api/lost-services").text
+
+    assert (api.get("/v1/catalog/service/web").json(), lost()) == ([], True)
+    response = Host(api, **caller).put(f"service/deregister/{name}")
+    assert (response.status_code, lost()) == (404, not is_dismissed)
+    assert is_dismissed or f"web-1@{owner['address']}" in response.json()["message"]
 
 
 def test_replicas_that_look_before_they_register_do_not_find_each_other(api):
@@ -208,21 +396,11 @@ def test_an_instance_reaches_what_another_host_registered_for_its_address(api, a
     assert addresses(api) == [B]
 
 
-def test_a_passing_report_from_another_host_reaches_an_id_while_it_is_unique(api, a, b):
-    a.register(Check={"TTL": "15s"})
-    assert Host(api, C).put("check/pass/service:WEB-1").status_code == 200
-    assert addresses(api) == [A]
-    b.register()
-    response = Host(api, C).put("check/pass/service:web-1")
-    assert response.status_code == 409
-    assert all(part in response.json()["message"] for part in (f"service:web-1@{A}", B, C))
-
-
 def test_only_a_trusted_proxy_names_the_host(api):
     Host(api, PROXY, x_forwarded_for=f"{C}, {A}:4711").register()
     Host(api, PROXY, x_forwarded_for=f"{B}, {PROXY}").register()
     assert addresses(api) == [A, B]
-    assert Host(api, C, x_forwarded_for=A).put("service/deregister/web-1").status_code == 409
+    assert Host(api, C, x_forwarded_for=A).put("service/deregister/web-1").status_code == 404
     assert Host(api, PROXY, x_forwarded_for="unknown").register().status_code == 400
 
 
@@ -231,6 +409,60 @@ def test_hosts_behind_an_unknown_proxy_are_told_instead_of_overwritten(api):
     answer = Host(api, C, x_forwarded_for=B).register(Address=B)
     assert (answer.status_code, addresses(api)) == (409, [A])
     assert "consul_trusted_proxies" in answer.json()["message"]
+
+
+@pytest.mark.parametrize(
+    ("trusted", "address", "forwarded_for", "is_shared"),
+    [
+        (PROXY, C, A, True),
+        (PROXY, C, f"{A}, 127.0.0.1", True),
+        (PROXY, C, "unknown", True),
+        (PROXY, "127.0.0.1", A, True),
+        (PROXY, PROXY, None, True),
+        (PROXY, f"::ffff:{PROXY}", None, True),
+        (PROXY, PROXY, A, False),
+        (PROXY, C, None, False),
+        (PROXY, C, "127.0.0.1", False),
+        (PROXY, C, "[::1]:4711", False),
+        (PROXY, C, f"{C}:4711", False),
+        ("10.9.0.0/16", PROXY, None, False),
+        ("127.0.0.1", "127.0.0.1", None, False),
+    ],
+)
+def test_what_would_concern_every_host_behind_a_proxy_is_refused(cluster, trusted, address, forwarded_for, is_shared):
+    api = trusting(cluster, trusted)
+    host = Host(api, address, **({} if forwarded_for is None else {"x_forwarded_for": forwarded_for}))
+    for path, body in (
+        ("service/register", WEB),
+        ("check/register", {"Name": "disk", "TTL": "1m"}),
+        ("maintenance?enable=true", None),
+    ):
+        response = host.put(path, body)
+        assert response.status_code == (400 if is_shared else 200)
+        assert ("consul_trusted_proxies" in response.text) == is_shared
+    assert bool(cluster["n1"].registry.revision) != is_shared
+    assert host.register(ID="own", Address=A).is_success
+    assert host.put("check/register", {"Name": "more", "ServiceID": "own", "TTL": "1m"}).is_success
+    assert host.put("check/pass/more").is_success
+    assert host.put("maintenance?enable=false").is_success
+    assert host.put("service/deregister/own").is_success
+
+
+def test_hosts_behind_an_unknown_proxy_neither_list_nor_remove_each_others_services(api):
+    a, b = (Host(api, C, x_forwarded_for=each) for each in (A, B))
+    a.register(ID="of-a", Address=A)
+    b.register(ID="of-b", Address=B)
+    b.register(ID="named", Address="b.example")
+    assert list(a.get("agent/services")) == ["of-a", "named"]
+    assert list(a.get("agent/checks")) == ["service:of-a", "service:named"]
+    assert [each["Service"]["ID"] for each in b.get("agent/health/service/name/web")] == ["of-b", "named"]
+    for path in "service/deregister/of-b", "check/deregister/service:of-b":
+        response = a.put(path)
+        assert (response.status_code, f"of-b@{C}" in response.text) == (404, True)
+    assert a.put("check/pass/service:of-b").is_success
+    assert a.put("service/deregister/of-a").is_success
+    assert addresses(api) == [B, "b.example"]
+    assert a.put(f"service/deregister/of-b@{C}").is_success
 
 
 def test_instances_of_other_protocols_have_no_agent(api, a):

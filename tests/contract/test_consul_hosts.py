@@ -5,10 +5,10 @@ import shlex
 from itertools import permutations
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from artemis import backup, snapshot
+from artemis import backup, formats, snapshot
 from artemis.api.cli import api_client, tools
 from artemis.api.protocols.admin import hosts as routes
 from artemis.api.protocols.dns.consul_names import ConsulNames
@@ -179,18 +179,29 @@ def test_maintenance_mode_still_covers_the_instances_of_other_protocols_at_the_a
     assert addresses(a.api) == [A, A]
 
 
+REMOVALS = {
+    "agent": lambda _node: ("agent/check/deregister/disk", None),
+    "catalog": lambda node: ("catalog/deregister", {"Node": node, "CheckID": "disk"}),
+    "transaction": lambda node: ("txn", [{"Check": {"Verb": "delete", "Check": {"Node": node, "CheckID": "disk"}}}]),
+}
 CALLS = st.one_of(
     st.tuples(st.just("declare"), st.sampled_from(["one", "two"])),
     st.tuples(st.sampled_from(["register", "register", "deregister"]), st.sampled_from("xy")),
     st.tuples(st.just("maintenance"), st.booleans()),
     st.tuples(st.just("report"), st.sampled_from(["pass", "fail"])),
-    st.tuples(st.sampled_from(["undeclare", "add-check", "drop-check"]), st.none()),
+    st.tuples(st.just("drop-check"), st.sampled_from(list(REMOVALS))),
+    st.tuples(st.sampled_from(["undeclare", "add-check", "native", "end-maintenance", "remove-node"]), st.none()),
 )
+HIDDEN_ON_A_FORMER_NODE = [("register", "x"), ("add-check", None), ("declare", "one"), ("report", "fail")]
 
 
 @settings(max_examples=examples(150))
 @given(st.lists(CALLS, min_size=6, max_size=16))
-def test_whatever_node_a_service_is_on_it_follows_the_checks_and_maintenance_mode_of_its_host(calls):
+@example([*HIDDEN_ON_A_FORMER_NODE, ("drop-check", "catalog")])
+@example([*HIDDEN_ON_A_FORMER_NODE, ("drop-check", "transaction")])
+@example([*HIDDEN_ON_A_FORMER_NODE, ("register", "x"), ("undeclare", None), ("remove-node", None)])
+@example([("register", "x"), ("declare", "one"), ("maintenance", True), ("end-maintenance", None)])
+def test_whatever_node_an_instance_is_on_it_follows_the_checks_and_maintenance_mode_of_its_host(calls):
     cluster = LoopbackCluster("n1", "n2")
     a = Host(Api(cluster["n1"], SETTINGS), A)
     current, services, check, in_maintenance = A, {}, None, False
@@ -203,26 +214,39 @@ def test_whatever_node_a_service_is_on_it_follows_the_checks_and_maintenance_mod
         elif call == "register":
             a.register(ID=value).raise_for_status()
             services[value] = current
+        elif call == "native":
+            register_native(a)
+            services["native"] = A
         elif call == "deregister":
             assert a.put(f"service/deregister/{value}").is_success == bool(services.pop(value, None))
         elif call == "maintenance":
             a.put(f"maintenance?enable={value}").raise_for_status()
             in_maintenance = value
+        elif call == "end-maintenance":
+            assert a.api.post("/api/hosts/end-maintenance", {"name": A}).is_success == in_maintenance
+            in_maintenance = False
         elif call == "add-check":
             a.put("check/register", DISK).raise_for_status()
             check = check or "pass"
         elif call == "drop-check":
-            assert a.put("check/deregister/disk").is_success == bool(check)
+            assert put(a, *REMOVALS[value](current)).is_success == bool(check or value != "agent")
             check = None
         elif call == "report":
             assert a.put(f"check/{value}/disk").is_success == bool(check)
             check = check and value
+        elif call == "remove-node":
+            is_removed = current == A and not in_maintenance
+            assert put(a, "catalog/deregister", {"Node": current}).is_success == is_removed
+            if is_removed:
+                services, check = {name: node for name, node in services.items() if node != A}, None
 
         assert nodes_of(a) == services
         assert len(addresses(a.api)) == (0 if in_maintenance or check == "fail" else len(services))
         own = {"disk": check, "_node_maintenance": in_maintenance}
         assert a.get("agent/checks").keys() & own.keys() == {name for name in own if own[name]}
 
+    if services.pop("native", None):
+        put(a, "catalog/deregister", {"Node": A, "ServiceID": "native"}).raise_for_status()
     # Once every service has moved, nothing is left on the former nodes.
     a.put("maintenance?enable=false")
     for name in (*services, "z"):
@@ -278,7 +302,7 @@ def test_only_a_declaration_changes_the_address_of_a_declared_node(a):
     for path, body in ("catalog/register", {"Node": NAME.upper(), "Address": B}), ("txn", as_verb):
         response = put(a, path, body)
         assert (response.is_success, "declared host" in response.text) == (False, True)
-    assert put(a, "catalog/register", {"Node": NAME, "Address": A, "NodeMeta": {"rack": "r8"}}).is_success
+    declare(a, metadata={"rack": "r8"})
     assert nodes_of(a, "?node-meta=rack:r8") == {"web-1": NAME}
 
     assert "former_address" not in declare(a, metadata=None)
@@ -286,6 +310,116 @@ def test_only_a_declaration_changes_the_address_of_a_declared_node(a):
     Host(a.api, B).register()
     a.register(ID="left")
     assert (nodes_of(a, "?node-meta=rack:r8"), addresses(a.api)) == ({"web-1": NAME}, [B, A])
+
+
+@pytest.mark.parametrize("meta", [None, {"rack": "mine"}])
+@pytest.mark.parametrize("way", ["node", "node with a service", "transaction"])
+@pytest.mark.parametrize("is_declared", [True, False])
+def test_declared_metadata_changes_only_by_declaration(a, is_declared, way, meta):
+    declare(a)
+    a.register()
+    before = a.get(f"catalog/node/{NAME}")["Node"]
+    if not is_declared:
+        undeclare(a)
+    if way == "transaction":
+        response = put(a, "txn", [{"Node": {"Verb": "set", "Node": {"Node": NAME, "Address": A, "Meta": meta}}}])
+        assert response.json()["Results"][0]["Node"]["Meta"] == (RACK if is_declared else meta or {})
+    else:
+        service = {"Service": "tooz"} if way == "node with a service" else None
+        response = put(a, "catalog/register", {"Node": NAME, "Address": A, "NodeMeta": meta, "Service": service})
+        assert response.is_success
+        assert ("host declare" in response.headers.get("warning", "")) == (is_declared and meta is not None)
+    assert (a.get(f"catalog/node/{NAME}")["Node"] == before) == is_declared
+    assert nodes_of(a, "?node-meta=rack:r7") == ({"web-1": NAME} if is_declared else {})
+
+
+@pytest.mark.parametrize("way", ["deregister", "transaction"])
+@pytest.mark.parametrize("in_maintenance", [True, False])
+@pytest.mark.parametrize("is_declared", [True, False])
+def test_a_node_that_is_declared_or_in_maintenance_is_removed_only_after_that_has_ended(
+    a, is_declared, in_maintenance, way
+):
+    if is_declared:
+        declare(a)
+    a.register()
+    a.put(f"maintenance?enable={in_maintenance}")
+    name, script = NAME if is_declared else A, Host(a.api, B)
+
+    def remove():
+        if way == "transaction":
+            return put(script, "txn", [{"Node": {"Verb": "delete", "Node": {"Node": name}}}])
+        return put(script, "catalog/deregister", {"Node": name, "ServiceID": ""})
+
+    if is_declared or in_maintenance:
+        response = remove()
+        assert response.status_code == 409
+        assert all(f"artemis host {verb} {name}" in response.text for verb in ("undeclare", "end-maintenance"))
+        assert put(script, "catalog/deregister", {"Node": name, "CheckID": "_node_maintenance"}).is_success
+        assert (nodes_of(a), addresses(a.api)) == ({"web-1": name}, [] if in_maintenance else [A])
+    ended = a.api.post("/api/hosts/end-maintenance", {"name": name})
+    assert (ended.status_code, addresses(a.api)) == (200 if in_maintenance else 404, [A])
+    if is_declared:
+        undeclare(a)
+    assert remove().status_code == 200
+    assert nodes_of(a) == {}
+
+
+def register_native(host, name="native"):
+    instance = snake_instance("web", name, ip=A, machine_name=None)
+    return host.api.post("/api/registry/register", {"instances": [instance]}).raise_for_status()
+
+
+@pytest.mark.parametrize("writer", ["agent", "catalog"])
+def test_a_failing_check_of_a_declared_host_hides_an_instance_of_another_protocol_that_registers_later(
+    a, cluster, writer
+):
+    def report(status):
+        if writer == "agent":
+            a.put("check/update/disk", {"Status": status}).raise_for_status()
+        else:
+            body = {"Node": NAME, "SkipNodeUpdate": True, "Check": {"Name": "disk", "Status": status}}
+            put(a, "catalog/register", body).raise_for_status()
+
+    declare(a)
+    if writer == "agent":
+        a.put("check/register", DISK)
+    report("critical")
+    assert "hidden" in register_native(a).headers["warning"]
+    assert addresses(a.api) == []
+    (row,) = a.get("health/service/web")
+    assert [check["CheckID"] for check in row["Checks"] if check["Status"] == "critical"] == ["disk"]
+    findings = a.api.get("/api/status/report").json()["findings"]
+    (message,) = [each["message"] for each in findings if each["code"] == "node-hides-instances"]
+    assert f"'{NAME}' has the critical check 'disk', which hides 1 instance" in message
+
+    cluster["n1"].install_snapshot(cluster["n2"])
+    register_native(a, "after-a-restart")
+    assert addresses(a.api) == []
+    report("passing")
+    assert addresses(a.api) == [A, A]
+    report("critical")
+    assert addresses(a.api) == []
+    assert cluster["n1"].registry.state_digest() == cluster["n2"].registry.state_digest()
+    declare(a, address=B)
+    assert addresses(a.api) == [A, A]
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_check_that_failed_before_the_upgrade_covers_the_address_once_that_is_finalized(is_restarted):
+    cluster = LoopbackCluster("n1", "n2", log_format=formats.HOST_COVERS_ADDRESS - 1)
+    a = Host(Api(cluster["n1"], SETTINGS), A)
+    declare(a)
+    a.put("check/register", DISK | {"Status": "critical"})
+    register_native(a)
+    if is_restarted:
+        cluster["n1"].install_snapshot(cluster["n2"])
+    index = asyncio.run(a.sending("GET", "health/service/web")).headers["x-consul-index"]
+    assert addresses(a.api) == [A]
+    cluster.log_format += 1
+    cluster.advance(1)
+    assert addresses(a.api) == []
+    assert asyncio.run(a.sending("GET", "health/service/web")).headers["x-consul-index"] != index
+    assert cluster["n1"].registry.state_digest() == cluster["n2"].registry.state_digest()
 
 
 @pytest.mark.parametrize(("spelled", "address"), [("[FD00:0::2]", "fd00::2"), (f"::ffff:{A}", A), (A, A)])
@@ -307,11 +441,12 @@ def test_an_ipv6_host_is_recognized_in_any_spelling(a):
     assert nodes_of(a) == {"web-1": NAME, "forwarded": NAME}
 
 
-def test_a_declaration_ends_with_its_node_and_leaves_nothing_behind(a, cluster):
+def test_a_former_host_leaves_nothing_behind_when_its_node_is_removed(a, cluster):
     for number in range(20):
         declare(a, name=f"host-{number}")
         a.register()
-        put(a, "catalog/deregister", {"Node": f"host-{number}"})
+        undeclare(a, f"host-{number}")
+        put(a, "catalog/deregister", {"Node": f"host-{number}"}).raise_for_status()
     hosts = cluster["n1"].registry.nodes.hosts
     assert (hosts.address_by_name, hosts.name_by_address, hosts.ever_declared(A), hosts.digest) == ({}, {}, [], 0)
     assert a.api.post("/api/hosts/undeclare", {"name": "host-0"}).status_code == 404
@@ -330,7 +465,9 @@ def test_declaring_requires_operate_without_a_limit_and_a_limited_token_cannot_e
     def send(path, content, token=limited):
         return site.ask(f"/v1/{path}", content, method="PUT", address=A, **token)
 
-    assert send("catalog/deregister", {"Node": NAME}).is_success
+    assert send("catalog/deregister", {"Node": NAME}).status_code == 409
+    assert send("catalog/register", {"Node": NAME, "Address": A, "NodeMeta": {"rack": "mine"}}).is_success
+    assert site.ask("/api/hosts/end-maintenance", {"name": NAME}, **limited).status_code == 403
     assert send("agent/service/register", WEB, bearer(site.token("register", "web", token_id="web"))).is_success
     (row,) = site.ask("/v1/health/service/web", method="GET", **limited).json()
     assert (row["Node"]["Node"], row["Node"]["Meta"]["rack"]) == (NAME, "r7")
@@ -361,4 +498,5 @@ def test_the_commands_declare_list_and_undeclare_beyond_one_page(monkeypatch, ca
         assert run("undeclare host-2")[0] == 0
         rows = [line.split(maxsplit=3) for line in run("list")[1].splitlines()[1:]]
         assert rows == [[f"Host-{n}", f"10.0.0.{n + 1}", "0", f"rack=r {n},aB=c=d"] for n in (0, 1, 3, 4)]
-        assert [run(line)[0] for line in ("undeclare host-2", "declare x --meta rack", "declare x")] == [1, 2, 2]
+        lines = "undeclare host-2", "end-maintenance host-1", "declare x --meta rack", "declare x"
+        assert [run(line)[0] for line in lines] == [1, 1, 2, 2]

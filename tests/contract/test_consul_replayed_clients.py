@@ -145,7 +145,10 @@ MEMBER = "n1", "10.0.9.1", True
 def test_agent_self_describes_a_host_while_it_has_a_registration(api, address, headers, expected, kind):
     host = Host(api, address, **headers)
     assert identity(host) == MEMBER
-    host.put(f"{kind}/register", {"Name": "x", **({"TTL": "1m"} if kind == "check" else {})}).raise_for_status()
+    body = {"Name": "x", "TTL": "1m"} if kind == "check" else {"Name": "x", "Address": "x.example"}
+    # A proxy that does not name its hosts may not register a check of the node.
+    is_registered = host.put(f"{kind}/register", body).is_success
+    assert is_registered or (kind, expected) == ("check", MEMBER)
     assert identity(host) == expected
     assert identity(Host(api, "10.0.0.99")) == MEMBER
     if expected != MEMBER:
@@ -153,8 +156,28 @@ def test_agent_self_describes_a_host_while_it_has_a_registration(api, address, h
     for name in MEMBER[0], expected[0]:
         checks = ["serfHealth"]
         assert put(host, "session/create", {"Node": name, "TTL": "10s", "Checks": checks}).is_success
-    host.put(f"{kind}/deregister/x").raise_for_status()
+    assert host.put(f"{kind}/deregister/x").is_success == is_registered
     assert identity(host) == MEMBER
+
+
+def test_agent_self_has_the_statistics_of_a_client_or_of_a_server(api):
+    host = Host(api, A)
+    host.register(Checks=[{"TCP": f"{A}:80", "Interval": "1s"}])
+    assert host.get("agent/self")["Stats"] == {
+        "agent": {"check_monitors": "0", "check_ttls": "1", "checks": "2", "services": "1"},
+        "consul": {"acl": "disabled", "known_servers": "2", "server": "false"},
+    }
+    stats = Host(api, B).get("agent/self")["Stats"]
+    assert set(stats["agent"].values()) == {"0"}
+    assert stats["consul"].items() >= {"server": "true", "leader": "true", "leader_addr": "10.0.9.1:8080"}.items()
+
+
+def test_agent_self_has_a_member_before_the_members_have_announced_themselves(api, cluster, monkeypatch):
+    monkeypatch.setattr(type(cluster["n1"].registry), "members", {})
+    host = Host(api, A)
+    assert identity(host) == ("n1", "node.test", True)
+    host.register()
+    assert identity(host) == (A, A, False)
 
 
 def test_agent_self_accepts_a_malformed_header_and_ignores_other_registrations(api):

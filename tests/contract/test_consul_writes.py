@@ -143,6 +143,7 @@ def test_audit_lines_name_the_instance_or_node(tmp_path):
         (WRITES["maintenance of the node"], ([], A)),
         (("catalog/register", DB), (["lab/db/db"], "ext")),
         (WRITES["removed service"], (["lab/db/db"], None)),
+        (("agent/maintenance?enable=false", None), ([], A)),
         (WRITES["removed node"], ([], A)),
     ]
     for (path, body), _ in expected:

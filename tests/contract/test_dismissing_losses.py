@@ -12,7 +12,6 @@ DISMISSALS = [
     ("POST", "/api/lost-services/dismiss", {"service_ids": ["ORDERS"]}, 200),
     ("POST", "/api/registry/unregister", {"instance_keys": [KEY]}, 200),
     ("DELETE", "/eureka/apps/ORDERS/a", None, 404),
-    ("PUT", "/v1/agent/service/deregister/a", None, 404),
     ("PUT", "/v1/agent/service/deregister/a@10.0.0.1", None, 404),
     ("PUT", "/v1/catalog/deregister", {"Node": "10.0.0.1", "ServiceID": "a"}, 200),
 ]

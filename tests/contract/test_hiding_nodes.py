@@ -89,9 +89,12 @@ def test_a_hidden_registration_is_warned_and_the_reported_command_ends_it(host, 
     (message,) = reported(host.api)
     assert f"node '{A}'" in message
     assert "hides 1 instance that registered afterwards" in message
-    *options, url = shlex.split(message[message.index("curl ") :])
-    body = json.loads(options[-1]) if "-d" in options else None
-    assert put(host, url.removeprefix("http://n1.test:8080/v1/"), body).status_code == 200
+    if failure == "maintenance":
+        assert message.endswith(f"artemis host end-maintenance {A}")
+        assert host.api.post("/api/hosts/end-maintenance", {"name": A}).status_code == 200
+    else:
+        *_, body, url = shlex.split(message[message.index("curl ") :])
+        assert put(host, url.removeprefix("http://n1.test:8080/v1/"), json.loads(body)).status_code == 200
     assert addresses(host.api) == [A]
     assert reported(host.api) == []
 

@@ -87,7 +87,8 @@ def test_no_read_route_lists_an_import_or_changes_with_a_link():
         assert after.status_code not in (500, 502) or after.text.startswith("failed session lookup"), path
         if "/snapshot" not in path and IMPORTED.findall(after.text) != IMPORTED.findall(before.text):
             listing.append(path)
-        if not ABOUT_THE_NODE.search(path) and "datacenters" not in path and comparable(before) != comparable(after):
+        names_regions = "datacenters" in path or "agent/self" in path
+        if not ABOUT_THE_NODE.search(path) and not names_regions and comparable(before) != comparable(after):
             changed.append((path, comparable(before), comparable(after)))
     assert (listing, changed) == ([], [])
     assert sum("db-1" in response.text for response in with_link) > 30, "too few requests were understood"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from typing import Any
 
@@ -20,6 +21,8 @@ from starlette.routing import Route
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http.routing import walk
+from artemis.nodes.model import EditNode
+from artemis.transactions import Transaction
 from tests.support.checked_api import checked_api
 from tests.support.examples import examples
 from tests.support.http import ADMIN, Api, snake_instance
@@ -259,6 +262,7 @@ def test_the_examples_are_what_a_node_answers(monkeypatch: pytest.MonkeyPatch) -
         "declareHost",
         "listHosts",
         "undeclareHost",
+        "endHostMaintenance",
         "changeMembers",
         "listListeners",
     ):
@@ -272,6 +276,9 @@ def test_the_examples_are_what_a_node_answers(monkeypatch: pytest.MonkeyPatch) -
             queries = ["service=orders", "instance=orders-1"]
         if name == "listTeams":
             queries = ["name=shop"]
+        if name == "endHostMaintenance":
+            step = EditNode("db-host-1", sets_maintenance=True, maintenance="")
+            asyncio.run(api.app.state.deps.node.propose(Transaction((), (step,)), timeout_ms=1_000))
         if name == "release":
             staged = {"groups": [{"group_id": "default", "weight": 20}], "stage": True}
             api.post("/api/rules/set", {"service_id": "orders", "rule": "canary", "by": "a", "reason": "b", **staged})

@@ -193,6 +193,7 @@ class Writer:
             check = {"TTL": "24h", "Status": "passing"}
             body = {"ID": name, "Name": f"{service}-consul", "Address": "127.0.0.1", "Port": 9000, "Check": check}
             self.send("PUT", "/v1/agent/service/register", body | {"Tags": ["v1"], "Meta": {"a": "b"}})
+            self.send("PUT", "/v1/agent/service/register", body | {"Tags": ["v1"], "Meta": {"a": "b"}})  # a renewal
         self.send("PUT", f"/v1/agent/check/pass/service:{service}-kept")
         self.send("PUT", f"/v1/agent/service/maintenance/{service}-gone?enable=true&reason=test")
         self.send("PUT", f"/v1/agent/service/deregister/{service}-gone")

@@ -56,6 +56,7 @@ from artemis.nodes.model import (
     Description,
     EditNode,
     NodeCheck,
+    RenewService,
     ReportChecks,
     SetMemberMeta,
 )
@@ -122,6 +123,7 @@ def checks(name, registry):
     probe = registry.health.checks_of(registry.find(key))[0]
     yield Report("n1", (CheckResult(probe.id, 0, "fail", "status", 503),), alone=True)
     yield ReportTtl((TtlResult(key, "alive", "passing", name),))
+    yield together(RenewService(key))
     yield SetChecks(key, registry.find(key).revision, (TTL,), None)
     yield unregister(checked)
 

@@ -128,6 +128,7 @@ SETUP = [
     consul("agent/service/maintenance/resting?enable=true"),
     consul("agent/check/register", {"Name": "more", "ServiceID": "one", "TTL": "60s", "Status": "passing"}),
     consul("agent/check/register", {"Name": "disk", "TTL": "60s", "Status": "passing"}),
+    consul("agent/maintenance?enable=true"),
     *(consul("catalog/register", in_catalog("external", name)) for name in "ab"),
     *(coordinate("sessions/create", name=name) for name in ("holder", "waiter")),
     *(coordinate("locks/acquire", name="cron", session=session) for session in (HOLDER, WAITER)),
@@ -188,6 +189,7 @@ MANAGEMENT = [
 OF_HOSTS = [
     post("hosts/declare", {"name": "db-host", "address": "10.0.7.2", "metadata": {"rack": "r7"}}),
     post("hosts/undeclare", {"name": "old-host"}),
+    post("hosts/end-maintenance", {"name": "127.0.0.1"}),
 ]
 
 ADMINISTRATION = [
@@ -225,12 +227,13 @@ EUREKA = [
 ]
 CONSUL = [
     consul("agent/service/register", web("new")),
+    consul("agent/service/register", web("one"), note="again"),
     consul("agent/service/register?replace-existing-checks=true", web("one", Port=81)),
     consul("agent/service/deregister/one"),
     consul("agent/service/deregister/resting"),
     consul("agent/service/maintenance/one?enable=true&reason=deploy"),
     consul("agent/service/maintenance/resting?enable=false"),
-    consul("agent/maintenance?enable=true"),
+    consul("agent/maintenance?enable=false"),
     consul("agent/check/register", {"Name": "second", "ServiceID": "one", "TTL": "60s"}),
     consul("agent/check/register", {"Name": "second", "TTL": "60s"}, note="of the node"),
     consul("agent/check/deregister/more"),

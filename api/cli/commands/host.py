@@ -91,3 +91,15 @@ def undeclare(name: str) -> None:
     Example: artemis host undeclare db-host-1
     """
     show(write("hosts/undeclare", {"name": name}).content, [printable(f"undeclared {name}; the node stays")])
+
+
+@host.command("end-maintenance")
+@click.argument("name", type=not_blank)
+def end_maintenance(name: str) -> None:
+    """End the maintenance mode of the host with this Consul node name or address, whether or not it is declared.
+
+    It does what `consul maint -disable` does on that host.
+
+    Example: artemis host end-maintenance db-host-1
+    """
+    show(write("hosts/end-maintenance", {"name": name}).content, [printable(f"ended the maintenance mode of {name}")])

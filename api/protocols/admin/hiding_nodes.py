@@ -29,8 +29,7 @@ def _describe(failure: NodeFailure, url: str) -> str:
     entry, check, hidden = failure
     if check is None:
         state = "is in maintenance mode"
-        command = shlex.join(["curl", "-X", "PUT", f"{url}/v1/agent/maintenance?enable=false"])
-        advice = f"To end it, run on {(entry.agent or entry.listed).address}: {command}"
+        advice = f"To end it: {shlex.join(['artemis', 'host', 'end-maintenance', entry.name])}"
     else:
         state = f"has the critical check {shown(check.check.id)}"
         body = json.dumps({"Node": entry.name, "CheckID": check.check.id})

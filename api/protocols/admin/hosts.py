@@ -1,7 +1,8 @@
-"""``…/api/hosts``: declare, list and undeclare the Consul nodes that stand for hosts."""
+"""``…/api/hosts``: the Consul nodes that stand for hosts: their declarations and maintenance mode."""
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from typing import Annotated
 
 from msgspec import Meta, Struct
@@ -14,6 +15,7 @@ from artemis.api.protocols.common.responses import http_error, respond
 from artemis.api.protocols.dialects import DataMap
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.consul.declarations import DeclaredHost
+from artemis.api.service.context import CallContext
 from artemis.api.service.reports.inventory import ROWS_MAX
 from artemis.errors import ArtemisError
 
@@ -62,9 +64,20 @@ async def declare(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 
 async def undeclare(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """End a declaration. Raises ``HTTPException``."""
+    return await _write(deps, request, deps.layer.consul.declarations.undeclare)
+
+
+async def end_maintenance(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """End the maintenance mode of a host. Raises ``HTTPException``."""
+    return await _write(deps, request, deps.layer.consul.declarations.end_maintenance)
+
+
+async def _write(
+    deps: Dependencies, request: DialectRequest, write: Callable[[CallContext, str], Awaitable[None]]
+) -> ApiResponse:
     body = await parse_body(request, deps.settings, HostName)
     try:
-        await deps.layer.consul.declarations.undeclare(call_context(request, deps.options.write(request)), body.name)
+        await write(call_context(request, deps.options.write(request)), body.name)
     except ArtemisError as exc:
         raise http_error(exc) from exc
     return respond(deps.node, request, {})

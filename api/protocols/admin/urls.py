@@ -79,6 +79,7 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         route(GET, "/hosts", partial(hosts.list_hosts, deps), operations.LIST_HOSTS),
         route(POST, "/hosts/declare", partial(hosts.declare, deps), operations.DECLARE_HOST),
         route(POST, "/hosts/undeclare", partial(hosts.undeclare, deps), operations.UNDECLARE_HOST),
+        route(POST, "/hosts/end-maintenance", partial(hosts.end_maintenance, deps), operations.END_HOST_MAINTENANCE),
         route(GET, "/export", partial(get_export, deps), operations.READ_EXPORT),
         route(GET, "/regions", regions.regions, operations.LIST_REGIONS),
         route(POST, "/regions/export", regions.export, operations.EXPORT_REGION),

@@ -21,11 +21,12 @@ from artemis.api.protocols.consul.hosts import Hosts
 from artemis.api.protocols.consul.queries import BlockingRead, Queries, path_name
 from artemis.api.protocols.consul.rows import RowSource, encoded, joined, line_of, pieces_of, work_of_entry
 from artemis.api.protocols.consul.waits import Wait
-from artemis.api.service.consul.agents import AgentService
+from artemis.api.service.consul.agents import AgentService, Host
 from artemis.api.service.discovery.routing import EMPTY_TABLE, RoutingTable
 from artemis.api.service.native.consul import CatalogNode
 from artemis.api.service.slicing import Slicer
-from artemis.model import Record, canonical
+from artemis.model import Member, Record, canonical
+from artemis.text import url_host
 
 _STATUS_CODES = {
     "maintenance": HTTPStatus.SERVICE_UNAVAILABLE,
@@ -65,17 +66,21 @@ class AgentRoutes:
         known = None if host is None else self._host_nodes.known(host.address, request.grant.read_scope)
         members = {each.node_id: encoder.gossip_member(each) for each in encoder.members}
         own_name = result.read.status.node_id
+        if own_name not in members:  # in a new cluster, until this member has announced its address
+            members[own_name] = encoder.gossip_member(
+                Member(node_id=own_name, url=_local_url(request), region_id="", zone_id="")
+            )
         node = known or CatalogNode(own_name, "", is_agent=True)
-        is_member = known is None or known.name in members
+        is_member = node.name in members
 
         if is_member:
-            member, uuid, meta = members.get(node.name), node_id(node), self._nodes.member_meta(node.name)
+            member, uuid, meta = members[node.name], node_id(node), self._nodes.member_meta(node.name)
         else:
             # Ignore what a token for only some services has written about the node.
             entry = self._nodes.get(node.name)
             written = node if entry is None or entry.unlimited_description is None else entry.unlimited_description.node
             uuid, meta = written.id or node_id(node), written.meta
-            member = _as_gossip_member(node, uuid, members.get(own_name))
+            member = _as_gossip_member(node, uuid, members[own_name])
         config = {
             "Datacenter": encoder.datacenter,
             "PrimaryDatacenter": encoder.datacenter,
@@ -85,7 +90,38 @@ class AgentRoutes:
             "Server": is_member,
             "Version": API_VERSION,
         }
-        return result.response(orjson.dumps({"Config": config, "Member": member, "Meta": NODE_META | meta}))
+        stats = {
+            "agent": self._agent_stats(request, host),
+            "consul": self._cluster_stats(result, len(members), is_member=is_member),
+        }
+        described = {"Config": config, "Member": member, "Stats": stats, "Meta": NODE_META | meta}
+        return result.response(orjson.dumps(described))
+
+    def _agent_stats(self, request: ApiRequest, host: Host | None) -> dict[str, str]:
+        """The numbers of the host's services and of their checks. All values of ``Stats`` are strings."""
+        records = () if host is None else self._agents.records_of(host, request.grant.pin_scope())
+        types = [check.type for record in records if record.health is not None for check in record.health.checks]
+        return {
+            "check_monitors": "0",  # script checks
+            "check_ttls": str(types.count("ttl")),
+            "checks": str(len(types)),
+            "services": str(len(records)),
+        }
+
+    def _cluster_stats(self, result: BlockingRead, member_count: int, *, is_member: bool) -> dict[str, str]:
+        """What a Consul server, or else a client agent, says about its cluster."""
+        acl = "enabled" if self._deps.layer.authorizer.mode == "enforce" else "disabled"
+        if not is_member:
+            return {"acl": acl, "known_servers": str(member_count), "server": "false"}
+        status = result.read.status
+        return {
+            "acl": acl,
+            "bootstrap": "false",
+            "known_datacenters": str(len(self._queries.datacenters())),
+            "leader": "true" if status.leader_id == status.node_id else "false",
+            "leader_addr": self._queries.leader_address(result),
+            "server": "true",
+        }
 
     async def members(self, request: ApiRequest) -> ApiResponse:
         """The members of the cluster. There is no WAN pool."""
@@ -170,10 +206,14 @@ class AgentRoutes:
         return self._rows.current().encoder.entry(record, EMPTY_TABLE if service is None else RoutingTable(service))
 
 
-def _as_gossip_member(node: CatalogNode, uuid: str, server: Json | None) -> Json | None:
+def _local_url(request: ApiRequest) -> str:
+    """The URL of the socket on which a request has arrived."""
+    host, port = request.scope["server"]
+    return f"http://{url_host(host)}:{port or 80}"
+
+
+def _as_gossip_member(node: CatalogNode, uuid: str, server: Json) -> Json:
     """The ``Member`` of a host's agent. Its port and versions are those of ``server``, the responding member."""
-    if server is None:
-        return None
     tags = {name: value for name, value in server["Tags"].items() if name != "port"} | {"role": "node", "id": uuid}
     return server | {"Name": node.name, "Addr": node.address, "Tags": tags, "Status": 1}
 

@@ -3,6 +3,8 @@
 - ``Weights``, which consul-template and most client libraries can use.
 - A tag for Traefik, which ignores ``Weights``.
 - A check. It is critical at a share of 0, which hides the instance from clients that know no weights.
+
+An instance whose own weight is 0 has a share of 0, with or without a rule.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from msgspec.structs import replace
 from artemis.api.service.discovery.routing import Share
 from artemis.api.service.native.consul import Check, Service
 
+NO_SHARE = Share(0, 0.0)
 _LOAD_BALANCER = re.compile(r"traefik\.(?i:http\.services\.([^.=]+)\.loadbalancer\.)")
 _WEIGHT = re.compile(r"traefik\.(?i:http\.services\.[^.=]+\.loadbalancer\.server\.weight)=")
 _NOT_ALPHANUMERIC = re.compile(r"[\W_]+")

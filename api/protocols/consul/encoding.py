@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from artemis.api.config.addresses import Url
 from artemis.api.protocols.common.targets import without_region
-from artemis.api.protocols.consul.canary import share_check, with_share
+from artemis.api.protocols.consul.canary import NO_SHARE, share_check, with_share
 from artemis.api.protocols.consul.credentials import without_secrets
 from artemis.api.protocols.consul.primary import with_role
 from artemis.api.service.checks.text import short_reason_text
@@ -119,7 +119,7 @@ class Encoder:
             # service.
             service = replace(service, address=registration.node.address)
         checks = list(_checks(record, registration, CHECK_PREFIX + service.id))
-        if (share := table.share(record)) is not None:
+        if (share := table.share(record) if service.weights[0] else NO_SHARE) is not None:
             checks.append(share_check(service, share))
         pulled_out = table.state(record, instance) is State.PULLED_OUT
         node_explains_it = any(check["Type"] == "maintenance" for check in node_checks)
@@ -178,10 +178,12 @@ class Encoder:
                 node = description.node
             elif not entry.descriptions:
                 node = entry.agent or node
-            applicable = entry.checks if service_id is None else entry.checks_for(service_id)
+        health = None if region or self._nodes is None else self._nodes.effective(node.name)
+        if health is not None:
+            applicable = health.checks if service_id is None else health.checks_for(service_id)
             checks += [_node_check(each) for each in applicable if scope is None or applies_within(each, scope)]
-            if entry.maintenance is not None:
-                checks.append(_maintenance("Node", "_node_maintenance", entry.maintenance))
+            if health.maintenance is not None:
+                checks.append(_maintenance("Node", "_node_maintenance", health.maintenance))
         revision = 1 if entry is None else entry.revision
         encoded = encode_node(node, region or self.datacenter, revision)
         if is_declared:  # it has what an agent adds to its node
@@ -221,7 +223,7 @@ class Encoder:
 
     def gossip_member(self, member: Member) -> Json:
         """An element of ``agent/members``. There is no gossip, but the command line needs the protocol versions."""
-        address, is_alive = Url(member.url).address, self.members[member]
+        address, is_alive = Url(member.url).address, self.members.get(member, True)
         tags = {"role": "consul", "dc": self.datacenter, "build": f"{VERSION}:", "vsn": "2", "segment": ""}
         return {
             "Name": member.node_id,
@@ -278,7 +280,8 @@ def encode_service(service: Service, revision: int) -> Json:
         "Address": service.address,
         "Port": service.port,
         "Meta": service.meta,
-        "Weights": {"Passing": service.weights[0], "Warning": service.weights[1]},
+        # Consul forbids a passing weight of 0, and nginx rejects it. A critical check hides such an instance instead.
+        "Weights": {"Passing": service.weights[0] or 1, "Warning": service.weights[1]},
         "EnableTagOverride": service.enable_tag_override,
         "Proxy": {"MeshGateway": {}, "Expose": {}},
         "Connect": {},

@@ -21,20 +21,27 @@ class Hosts:
 
     def __init__(self, trusted_proxies: Iterable[str]) -> None:
         self._trusted = [ip_network(each) for each in trusted_proxies]
+        # A listed network may contain hosts too, and local programs call from loopback. Any other entry is a proxy.
+        single = [each.network_address for each in self._trusted if each.num_addresses == 1]
+        self._proxies = tuple([str(address) for address in single if not address.is_loopback])
 
     def of(self, request: ApiRequest) -> Host:
         """The last address in the chain that is not a trusted proxy. Raises ``HTTPException`` (400)."""
         address = request.address or ""
         if b"x-forwarded-for" not in request.raw_headers:
-            return Host(address.removeprefix("::ffff:") if "." in address else address)
+            address = address.removeprefix("::ffff:") if "." in address else address
+            return Host(address, self._proxies, is_proxy=address in self._proxies)
         values = [value for name, value in request.scope["headers"] if name == b"x-forwarded-for"]
-        hops = b",".join(values).decode("latin-1").rsplit(",", HOPS_MAX)[-HOPS_MAX:]
+        hops = [hop.strip() for hop in b",".join(values).decode("latin-1").rsplit(",", HOPS_MAX)[-HOPS_MAX:]]
         current = _parse(address)
         if not self._trusts(current):
-            return Host(str(current), behind_unknown_proxy=True)
+            client = _client_elsewhere(hops, current)
+            return Host(str(current), self._proxies, is_proxy=client is not None, claimed_client=client)
+        passed = []
         while hops and self._trusts(current):
-            current = _parse(hops.pop().strip())
-        return Host(str(current))
+            passed.append(str(current))
+            current = _parse(hops.pop())
+        return Host(str(current), tuple(dict.fromkeys([*self._proxies, *passed])))
 
     def silent_proxy(self, request: ApiRequest) -> str | None:
         """The caller's address if it is a trusted proxy that does not say for which host it calls."""
@@ -50,7 +57,7 @@ class Hosts:
         with suppress(HTTPException):
             host = self.of(request)
             _parse(host.address)
-            if not host.behind_unknown_proxy and self.silent_proxy(request) is None:
+            if not host.is_proxy and self.silent_proxy(request) is None:
                 return host
         return None
 
@@ -61,12 +68,26 @@ class Hosts:
         """
         if b"x-forwarded-for" in request.raw_headers:
             with suppress(HTTPException):  # the catalog API accepts any such header
-                if not (host := self.of(request)).behind_unknown_proxy:
-                    return host.address
+                return self.of(request).address
         return request.address
 
     def _trusts(self, address: IPv4Address | IPv6Address) -> bool:
         return any(address in network for network in self._trusted)
+
+
+def _client_elsewhere(hops: list[str], proxy: IPv4Address | IPv6Address) -> str | None:
+    """The last entry of an untrusted proxy's ``X-Forwarded-For`` that does not name the proxy's own machine.
+
+    None for a proxy beside its client, such as a sidecar. Empty if the entry is no address, such as ``unknown``.
+    """
+    for hop in filter(None, reversed(hops)):
+        try:
+            client = _parse(hop)
+        except HTTPException:
+            return ""
+        if client != proxy and not client.is_loopback:
+            return str(client)
+    return None
 
 
 def _parse(text: str) -> IPv4Address | IPv6Address:

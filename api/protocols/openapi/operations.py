@@ -876,6 +876,16 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             hosts.HostName,
             {"name": "db-host-1"},
         ),
+        DocumentedOperation(
+            "endHostMaintenance",
+            "End the maintenance mode of a host",
+            "`name` may also be the host's address. 404 if the host is not in maintenance mode.",
+            response("EndedHostMaintenance"),
+            {},
+            _WRITE,
+            hosts.HostName,
+            {"name": "db-host-1"},
+        ),
     ),
     "teams": (
         DocumentedOperation(

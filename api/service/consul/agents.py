@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from ipaddress import ip_address
 from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
@@ -22,7 +23,6 @@ from artemis.api.service.native.consul import CheckRequest
 from artemis.api.service.registration.checks import truncated_note
 from artemis.api.service.registration.missed import MissedRenewals
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 from artemis.api.service.text import shown
 from artemis.api.service.writes.losses import dismiss_loss_of
 from artemis.auth.scopes import ServiceScope
@@ -32,13 +32,14 @@ from artemis.errors import InvalidInput
 from artemis.evidence import Renewal
 from artemis.health.commands import ReportTtl, TtlResult, TtlVerdict
 from artemis.health.table import Check as RunningCheck
-from artemis.model import InstanceKey, Record, canonical
+from artemis.losses import ServiceLoss
+from artemis.machines import canonical_address
+from artemis.model import Record, canonical
 from artemis.nodes.index import OF_AGENTS, OF_UNKNOWN_HOSTS
-from artemis.nodes.migration import NODE_MAINTENANCE, NODES_SERVICE
+from artemis.nodes.migration import NODES_SERVICE
 from artemis.nodes.model import CheckExists, CheckReport, EditNode, Name, NodeCheck, ReportChecks, reference_to
 from artemis.nodes.registrations import CHECK_PREFIX, CatalogNode, Check, Registration, Service, Status
 from artemis.nodes.sweep import SERVICE_MAINTENANCE
-from artemis.transactions import WORK_MAX
 
 Kind = Literal["service", "check"]
 
@@ -51,8 +52,25 @@ class Host(NamedTuple):
     """The caller of the agent API."""
 
     address: str
-    behind_unknown_proxy: bool = False
-    """The request was forwarded by a proxy that is not trusted, so other hosts probably have the same address."""
+    trusted_proxies: tuple[str, ...] = ()
+    """Addresses that are known to be trusted proxies. A service that one of them has registered has an unknown host."""
+    is_proxy: bool = False
+    """Whether ``address`` is that of a proxy, so that other hosts have it too."""
+    claimed_client: str | None = None
+    """The client that an untrusted proxy has named. It only narrows what the caller reaches, so it needs no trust."""
+
+    def may_own(self, address: str | None) -> bool:
+        """Whether a service that was registered from ``self.address`` with this ``Address`` can be the caller's.
+
+        It may have the proxy's address, which a registration without ``Address`` got before that was refused.
+        """
+        if not self.claimed_client or not address:
+            return True
+        address = canonical_address(address)
+        try:
+            return ip_address(address) == ip_address(self.claimed_client) or address == self.address
+        except ValueError:  # a host name
+            return True
 
 
 class Match(NamedTuple):
@@ -85,6 +103,8 @@ class AgentService:
         registry = self._node.registry
         keys = [key for key in registry.nodes.index.find(("agent", host.address)) if may_read(scope, key.service_id)]
         records = filter(None, map(registry.find, keys))
+        if host.claimed_client:
+            records = filter(lambda record: host.may_own(record.instance.ip), records)
         return sorted(records, key=lambda record: record.lease_id)
 
     def find_service(self, host: Host, service_id: str, scope: ServiceScope | None) -> Record | None:
@@ -109,19 +129,17 @@ class AgentService:
             raise self.not_found(host, kind, name, reading.read_scope)
         return match
 
-    def _require_own_or_only(self, reading: Reading, host: Host, kind: Kind, name: str) -> Match:
-        """As ``_resolve``, or else the only service with this id. Raises ``NotFound`` or ``StateConflict``.
+    def _require_own_or_proxied(self, reading: Reading, host: Host, kind: Kind, name: str) -> Match:
+        """As ``_require``, or else the only service with this id that a trusted proxy has registered as its own.
 
-        Sidecars and operators' scripts report, drain and deregister from other hosts. The fallback does not apply to a
-        host that once had the id itself: its late or repeated calls must not affect another host's replica.
+        That happens until a proxy is trusted and names its hosts, whose reports and deregistrations must continue to
+        work afterwards. A host that once had the id itself is excluded: its late calls must not affect another replica.
         """
         if (match := _resolve(reading, host, kind, name)) is not None:
             return match
-        others = [] if reading.has_departed(host.address, (kind, name)) else reading.find([(kind, name)], OF_AGENTS)
-        if len(others) > 1:
-            advice = _how_to_reach(reading, kind, name)
-            raise StateConflict(f"{kind} {shown(name)}: is ambiguous for {host.address}. {advice}")
-        return Match(others[0], name) if others else self._require(reading, host, kind, name)
+        proxies = () if reading.has_departed(host.address, (kind, name)) else host.trusted_proxies
+        found = [entry for proxy in proxies for entry in reading.find([(kind, name)], ("agent", proxy))]
+        return Match(found[0], name) if len(found) == 1 else self._require(reading, host, kind, name)
 
     # Services
 
@@ -129,6 +147,8 @@ class AgentService:
         self, write: Write, host: Host, service: Service, requests: Sequence[CheckRequest], *, replace_checks: bool
     ) -> int:
         """Register a service, or replace the host's own. Former checks stay unless ``replace_checks``."""
+        if not service.address:
+            _require_no_proxy(host, "Address", "is required, or callers would be sent to the proxy")
 
         async def plan(draft: Draft) -> None:
             if not may_read(draft.read_scope, service.name):
@@ -168,14 +188,20 @@ class AgentService:
 
     async def deregister(self, write: Write, host: Host, service_id: str) -> int:
         async def plan(draft: Draft) -> None:
-            record = self._require_own_or_only(draft, host, "service", service_id).entry.record
-            draft.about(record)
-            draft.remove(record)
+            match = self._require_own_or_proxied(draft, host, "service", service_id)
+            _require_no_neighbor(host, "service", service_id, match)
+            draft.about(match.entry.record)
+            draft.remove(match.entry.record)
 
         try:
             return (await self._store.update(write, plan)).revision
-        except NotFound:
-            await dismiss_loss_of(self._node, write.call, _lost_keys(self._store.draft(write), host, service_id))
+        except NotFound as exc:
+            draft = self._store.draft(write)
+            if own := _own_losses(draft, host, service_id):
+                await dismiss_loss_of(self._node, write.call, [loss.key for loss in own])
+            elif others := draft.losses(service_id, None):
+                named = shown(f"{service_id}@{others[0].hosts[0]}")
+                raise NotFound(f"{exc.message}. To dismiss the loss of another host's instance, name {named}") from None
             raise
 
     def _adopted(self, draft: Draft, host: Host, entry: Entry) -> Registration:
@@ -216,6 +242,8 @@ class AgentService:
                 draft.edit_node(EditNode(mirror.name, agent=mirror, checks=(copy,)))
             draft.edit_node(EditNode(node.name, agent=node, checks=(check,)))
 
+        if not service_id:
+            _require_no_proxy(host, "ServiceID", "is required, or the check would hide the services of other hosts")
         return (await self._store.update(write, on_service if service_id else on_node)).revision
 
     async def remove_check(self, write: Write, host: Host, check_id: str) -> int:
@@ -227,7 +255,8 @@ class AgentService:
                     await draft.authorize_check_removal(name, [stored.check.id])
                     draft.edit_node(EditNode(name, dropped=(stored.check.id,)))
                 return
-            entry, bare_id = self._require(draft, host, "check", check_id)
+            entry, bare_id = match = self._require(draft, host, "check", check_id)
+            _require_no_neighbor(host, "check", check_id, match)
             draft.about(entry.record)
             registration = self._adopted(draft, host, entry)
             kept = [each for each in registration.checks if canonical(each.id) != canonical(bare_id)]
@@ -306,7 +335,7 @@ class AgentService:
             is_known = draft.is_known(("check", check_id))
             if not (is_known or check_id.startswith(CHECK_PREFIX) or _resolve(draft, host, "check", check_id)):
                 check_id = CHECK_PREFIX + check_id
-        entry, check_id = self._require_own_or_only(draft, host, "check", check_id)
+        entry, check_id = self._require_own_or_proxied(draft, host, "check", check_id)
         record, registry = entry.record, self._node.registry
         draft.about(record)
         draft.authorize(record.service_id)
@@ -343,7 +372,7 @@ class AgentService:
         """Enable maintenance mode for a reason, or disable it if that is None. Enabling it again changes nothing."""
 
         async def plan(draft: Draft) -> None:
-            entry = self._require_own_or_only(draft, host, "service", service_id).entry
+            entry = self._require_own_or_proxied(draft, host, "service", service_id).entry
             draft.about(entry.record)
             draft.authorize_maintenance(entry.record.service_id)
             is_switched = draft.set_pull_out(entry.record.key, SERVICE_MAINTENANCE, reason)
@@ -355,23 +384,13 @@ class AgentService:
 
     async def set_node_maintenance(self, write: Write, host: Host, reason: str | None) -> int:
         """Enable or disable maintenance mode for all instances of a host, including those that register later."""
+        if reason is not None:
+            problem = "would hide the services of other hosts, unlike `artemis pull-out --ip ADDRESS`"
+            _require_no_proxy(host, "enable", problem)
 
         async def plan(draft: Draft) -> None:
-            node, registry = self._hosts.current(host.address, draft), self._node.registry
-            draft.about_node(node.name)
-            draft.authorize_maintenance(None)
-            nodes = (*await self._hosts.mirrors(draft, host.address), self._hosts.default(host.address), node)
-            for each in {canonical(each.name): each for each in nodes}.values():
-                if (draft.node(each.name).maintenance is None) != (reason is None):
-                    draft.edit_node(EditNode(each.name, agent=each, sets_maintenance=True, maintenance=reason))
-            # Log format 6 stored node maintenance as one pull-out per service. End those that its migration has left.
-            if reason is None and registry.management.operations:
-                index = registry.nodes.index
-                keys = list(dict.fromkeys([*index.find(("node", node.name)), *index.find(("agent", host.address))]))
-                changed = 0
-                async for some in slices(keys, MEDIUM_BATCH_SIZE):
-                    if changed < WORK_MAX // 2:
-                        changed += sum([draft.set_pull_out(key, NODE_MAINTENANCE, None) for key in some])
+            draft.about_node(self.node_of(host).name)
+            await self._hosts.set_maintenance(draft, host.address, reason)
 
         return (await self._store.update(write, plan)).revision
 
@@ -379,6 +398,21 @@ class AgentService:
 def merged(former: Iterable[Check], new: Iterable[Check]) -> tuple[Check, ...]:
     """Concatenate two lists of checks. A check replaces an earlier one with the same id."""
     return tuple({canonical(check.id): check for check in (*former, *new)}.values())
+
+
+def _require_no_proxy(host: Host, field: str, problem: str) -> None:
+    if host.is_proxy:
+        raise InvalidInput(field, f"{problem}. The request comes from the proxy {host.address}; {_TRUST_THE_PROXY}")
+
+
+def _require_no_neighbor(host: Host, kind: Kind, name: str, match: Match) -> None:
+    """Raise ``NotFound`` if a bare id has matched the service of another host behind the same proxy."""
+    address = match.entry.record.instance.ip
+    if match.id == name and not host.may_own(address):
+        raise NotFound(
+            f"{kind} {shown(name)}: belongs to {address}, not to {host.claimed_client}. To remove it anyway, name"
+            f" {shown(f'{name}@{host.address}')}. To tell the hosts apart, {_TRUST_THE_PROXY}"
+        )
 
 
 def _own(reading: Reading, host: Host, kind: Kind, name: str) -> Entry | None:
@@ -393,7 +427,8 @@ def _resolve(reading: Reading, host: Host, kind: Kind, name: str) -> Match | Non
     """The service that ``host`` means by a service id or check id.
 
     In order of preference: the service that the host has registered, the only match at the host's address, the only
-    match whose host is unknown, or the service that ``ID@HOST`` names.
+    match whose host is unknown, or the service that ``ID@HOST`` names. A bare id never reaches the service of another
+    host: replicas often share an id, and some deregister it before they first register.
     """
     if (own := _own(reading, host, kind, name)) is not None:
         return Match(own, name)
@@ -408,19 +443,17 @@ def _resolve(reading: Reading, host: Host, kind: Kind, name: str) -> Match | Non
     return next((Match(each, bare) for each in named if each.is_leased or each.registration.agent is not None), None)
 
 
-def _lost_keys(draft: Draft, host: Host, service_id: str) -> list[InstanceKey]:
-    """The keys of lost instances that ``host`` means by an id: its own, that of ``ID@HOST``, or the only match.
-
-    A lost instance was the last one of its service, and was removed without being deregistered.
-    """
+def _own_losses(draft: Draft, host: Host, service_id: str) -> list[ServiceLoss]:
+    """The lost instances that ``host`` means by an id, by the rules for a service that is still registered."""
+    if own := [loss for loss in draft.losses(service_id, host.address) if all(map(host.may_own, loss.hosts))]:
+        return own
     bare, _, owner = service_id.rpartition("@")
-    keys = draft.lost_keys(service_id, host.address)
-    if not keys and bare:
-        keys = draft.lost_keys(bare, owner)
-    if keys or draft.has_departed(host.address, ("service", service_id)):
-        return keys
-    keys = draft.lost_keys(service_id, None)
-    return keys if len(keys) == 1 else []
+    if bare and (named := draft.losses(bare, owner)):
+        return named
+    if draft.has_departed(host.address, ("service", service_id)):
+        return []
+    unowned = [loss for proxy in host.trusted_proxies for loss in draft.losses(service_id, proxy)]
+    return unowned if len(unowned) == 1 else []
 
 
 def _former(draft: Draft, host: Host, node: CatalogNode, service: Service) -> Entry | None:
@@ -432,7 +465,7 @@ def _former(draft: Draft, host: Host, node: CatalogNode, service: Service) -> En
         on_node = [each for each in draft.find_holders(names, ("node", node.name)) if not each.is_copy]
         return next(iter(on_node + leased), None)
     stored = former.registration.service
-    if host.behind_unknown_proxy and stored is not None and stored.address != service.address:
+    if host.claimed_client is not None and stored is not None and stored.address != service.address:
         raise StateConflict(
             f"service id {shown(service.id)} was registered with the address {shown(stored.address)} through"
             f" the same proxy, {host.address}, possibly by another host. Give each instance its own id, or"

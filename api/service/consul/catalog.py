@@ -6,6 +6,7 @@ checks that it writes apply only to those services. A node check is *unowned* if
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from functools import reduce
 from typing import NamedTuple
@@ -15,11 +16,12 @@ from msgspec.structs import replace
 from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.consul.agents import merged
 from artemis.api.service.consul.draft import Draft, Write
+from artemis.api.service.consul.host_nodes import HostNodes
 from artemis.api.service.consul.reading import Entry, instances_on
 from artemis.api.service.consul.store import RegistrationStore
 from artemis.api.service.consul.unowned import UNOWNED, is_unowned
 from artemis.api.service.endpoints import endpoint_of
-from artemis.api.service.errors import NotFound, PermissionDenied
+from artemis.api.service.errors import NotFound, PermissionDenied, StateConflict
 from artemis.api.service.native.consul import url_host_of
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices, weight
@@ -27,7 +29,7 @@ from artemis.api.service.text import shown
 from artemis.catalog.alarms import covers
 from artemis.model import Instance, canonical
 from artemis.nodes.migration import NODES_SERVICE
-from artemis.nodes.model import DeleteNode, Description, EditNode, Name, NodeCheck, edited, reference_to
+from artemis.nodes.model import DeleteNode, Description, EditNode, Name, NodeCheck, NodeIs, edited, reference_to
 from artemis.nodes.registrations import CatalogNode, Check, Registration, Service
 
 NODE_ITSELF = ""
@@ -53,12 +55,14 @@ def node_name_of(instance: Instance) -> str:
 class CatalogService:
     """The writes of the catalog API. They return the revision or raise ``ArtemisError``."""
 
-    def __init__(self, node: ReplicatedRegistry, store: RegistrationStore) -> None:
+    def __init__(self, node: ReplicatedRegistry, store: RegistrationStore, hosts: HostNodes) -> None:
         self._node = node
         self._store = store
+        self._hosts = hosts
 
-    async def register(self, write: Write, content: CatalogWrite) -> int:
+    async def register(self, write: Write, sent: CatalogWrite) -> int:
         async def plan(draft: Draft) -> None:
+            content = sent if sent.skip_node_update else sent._replace(node=draft.as_declared(sent.node))
             if content.service is not None and not may_read(draft.read_scope, content.service.name):
                 # Authorize first, because other errors would reveal whether the service exists.
                 draft.authorize(content.service.name)
@@ -122,7 +126,9 @@ class CatalogService:
         after = reduce(edited, draft.node_steps(step), entry)
         is_changed = after != entry and not (after.is_empty and entry.is_empty)
         # Write even an unchanged description along with a service: a concurrent write may change it before the commit.
-        if is_changed or (describes and content.service is not None and not scope):
+        is_declared = entry.name in self._node.registry.nodes.hosts.address_by_name  # then ``as_declared`` guards it
+        if is_changed or (describes and content.service is not None and not scope and not is_declared):
+            self._hosts.drop_mirrors(draft, name, [*step.dropped, *(check.id for check in checks)])
             draft.edit_node(step)
             return content.node if describes else None
         return None
@@ -180,6 +186,7 @@ class CatalogService:
                 kept = [each for each in entry.registration.checks if canonical(each.id) != canonical(check_id)]
                 draft.put(entry, replace(entry.registration, checks=tuple(kept)))
             if await draft.authorize_check_removal(node, [check_id]):
+                self._hosts.drop_mirrors(draft, node, [check_id])
                 draft.edit_node(EditNode(node, dropped=(check_id,)))
 
         async def whole_node(draft: Draft) -> None:
@@ -193,6 +200,24 @@ class CatalogService:
         else:
             plan = whole_node
         return (await self._store.update(write, plan)).revision
+
+    def removal_obstacle(self, draft: Draft, node: str) -> str | None:
+        """Why a node must not be removed, if there is a reason.
+
+        Scripts remove the nodes of critical checks, and maintenance mode is such a check. An operator's decisions
+        about a host must outlast that.
+        """
+        entry = draft.node(node)
+        draft.conditions[NodeIs(node, entry.revision)] = None
+        is_declared = entry.name in self._node.registry.nodes.hosts.address_by_name
+        if not is_declared and entry.maintenance is None:
+            return None
+        name = shlex.quote(entry.name)
+        return (
+            f"node {shown(node)}: is {'a declared host' if is_declared else 'in maintenance mode'}, so it was not"
+            f" removed. First end any maintenance mode with `artemis host end-maintenance {name}`, and any declaration"
+            f" with `artemis host undeclare {name}`"
+        )
 
     async def plan_node_removal(self, draft: Draft, node: str) -> None:
         """Add the step that removes a node with all its instances."""
@@ -212,6 +237,12 @@ class CatalogService:
             # A scoped ``DeleteNode`` skips unowned checks that have been updated, so drop those explicitly.
             if updated := [each.check.id for each in checks if each.scope == UNOWNED]:
                 draft.edit_node(EditNode(node, dropped=tuple(updated)))
+        if (obstacle := self.removal_obstacle(draft, node)) is not None:
+            raise StateConflict(obstacle)
+        # The checks of a host end with its current node. A former node has only their mirrors.
+        entry = draft.node(node)
+        if entry.agent is not None and canonical(self._hosts.current(entry.agent.address).name) == entry.name:
+            self._hosts.drop_mirrors(draft, node, [each.check.id for each in entry.checks])
         draft.audit_node_removal(node, records)
         draft.steps.append(DeleteNode(node, draft.scope))
 

@@ -161,7 +161,7 @@ class _NodeCopy:
         if self.is_deleted:
             raise VerbFailed("the node was deleted earlier in this transaction; write it in another one")
         if isinstance(subject, CatalogNode):
-            self.node = subject
+            self.node = self._draft.as_declared(subject)
         elif self.node is None:
             raise VerbFailed("Missing node registration")
         elif isinstance(subject, Service):
@@ -232,6 +232,8 @@ class CatalogEvaluation:
         if verb.stores:
             node.store(verb)
         elif verb.deletes:
+            if verb.kind == "node" and (obstacle := self._catalog.removal_obstacle(self._draft, verb.node)):
+                raise VerbFailed(obstacle)
             node.delete(verb)
         return node.find(verb.subject)
 

@@ -51,7 +51,7 @@ class DeclaredHost(Struct, frozen=True):
 
 
 class HostDeclarations:
-    """Declares, lists and undeclares hosts. Writes raise ``ArtemisError``."""
+    """Declares, lists and undeclares hosts, and ends their maintenance mode. Writes raise ``ArtemisError``."""
 
     def __init__(
         self, node: ReplicatedRegistry, store: RegistrationStore, hosts: HostNodes, trusted_proxies: Iterable[str]
@@ -137,6 +137,22 @@ class HostDeclarations:
             await self._hosts.switch(draft, node, self._hosts.default(address))
 
         await self._write(call, ("undeclare-host", name), name, plan)
+
+    async def end_maintenance(self, call: CallContext, name: str) -> None:
+        """End the maintenance mode of the host that a node name or an address names, from any other machine."""
+        call.describe = lambda: {"consul_node": name[:RESOURCE_CHARACTERS_MAX]}
+
+        async def plan(draft: Draft) -> None:
+            entry = draft.node(name)
+            address = canonical_address(name if entry.agent is None else entry.agent.address)
+            if entry.maintenance is None and draft.node(self._hosts.current(address).name).maintenance is None:
+                raise NotFound(f"no node or host {shown(name)} is in maintenance mode")
+            await self._hosts.set_maintenance(draft, address, None)
+            # The node may no longer be one of that host's: a member may have been added or removed at its address.
+            if entry.maintenance is not None and entry.name not in self._hosts.names(address):
+                draft.edit_node(EditNode(name, sets_maintenance=True))
+
+        await self._write(call, ("end-host-maintenance", name), name, plan)
 
     async def _write(
         self, call: CallContext, content: object, name: str, plan: Callable[[Draft], Awaitable[None]]

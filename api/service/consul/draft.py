@@ -28,10 +28,12 @@ from artemis.catalog.commands import Unregister
 from artemis.deduplication import RequestId
 from artemis.health.commands import CheckedRegistration, RegisterChecked, ReportTtl, SetChecks, TtlResult
 from artemis.health.definitions import CheckDefinition, address_fields
+from artemis.losses import ServiceLoss
+from artemis.machines import canonical_address
 from artemis.management.edits import Begin, End, Manage
 from artemis.model import Instance, InstanceKey, Record, canonical
 from artemis.nodes.migration import NODE_MAINTENANCE, NODES_SERVICE
-from artemis.nodes.model import EditNode, NodeEntry, NodeIs
+from artemis.nodes.model import EditNode, HostIs, NodeEntry, NodeIs, RenewService
 from artemis.nodes.registrations import CatalogNode, Registration, Status, decode
 from artemis.nodes.sweep import SERVICE_MAINTENANCE, instance_target
 from artemis.part import Command
@@ -198,8 +200,8 @@ class Draft(Reading):
 
         checks = self._plan_checks(former, registration, requests, same_target=same_target)
         item = self._validated(instance, registration, [each.definition for each in checks])
-        self.steps.append(RegisterChecked((item,)))
-        self._begin_warnings(key, checks)
+        if self._register(item, None if former is None else former.record):
+            self._begin_warnings(key, checks)
         if former is not None and is_renamed:
             self.remove(former.record)
 
@@ -229,7 +231,7 @@ class Draft(Reading):
             # not restart the check's ``remove_after_ms`` timer.
             instance = registry.primaries.as_registered(record)
             item = CheckedRegistration(instance, record.ttl_ms, definitions, native, keep_listed=False)
-            self.steps.append(RegisterChecked((item,)))
+            self._register(item, record)
         else:
             self.steps.append(SetChecks(record.key, record.revision, definitions, native, keep_listed=False))
         self._begin_warnings(record.key, planned)
@@ -243,24 +245,47 @@ class Draft(Reading):
         for operation in (SERVICE_MAINTENANCE, NODE_MAINTENANCE):
             self.set_pull_out(key, operation, None)
 
-    def lost_keys(self, service_id: str, host: str | None) -> list[InstanceKey]:
-        """The keys of lost instances with this Consul id that the caller may unregister. ``host`` None: on any host.
+    def losses(self, service_id: str, host: str | None) -> list[ServiceLoss]:
+        """The lost instances with this Consul id that the caller may unregister. ``host`` None: on any host.
 
         A lost instance was the last one of its service, and was removed without being deregistered.
         """
         return [
-            loss.key
+            loss
             for loss in self._node.registry.losses.with_consul_id(service_id)
             if (host is None or canonical(host) in loss.hosts)
             and self._services.validator.check(InstanceRef(**asdict(loss.key)), POLICY, self.call.principal) is None
         ]
 
     def dismiss_losses(self, service_id: str, node: str) -> None:
-        """Unregister lost instances (see ``lost_keys``), so that their services are no longer reported as lost."""
-        for key in self.lost_keys(service_id, node):
-            if self.record(key) is None:
-                self._note(key)
-                self.steps.append(Unregister((key,)))
+        """Unregister lost instances (see ``losses``), so that their services are no longer reported as lost."""
+        for loss in self.losses(service_id, node):
+            if self.record(loss.key) is None:
+                self._note(loss.key)
+                self.steps.append(Unregister((loss.key,)))
+
+    def _register(self, item: CheckedRegistration, stored: Record | None) -> bool:
+        """Add the step that stores ``item``. Returns False if that only renews ``stored``, which it would not change.
+
+        Many clients repeat their registration periodically, and each new revision would wake every watcher.
+        """
+        if stored is not None and self._is_repeat(item, stored):
+            self.steps.append(RenewService(stored.key))
+            return False
+        self.steps.append(RegisterChecked((item,)))
+        return True
+
+    def _is_repeat(self, item: CheckedRegistration, stored: Record) -> bool:
+        registry = self._node.registry
+        # The pending removal of a node would take the instance with it, unless that gets a new lease id.
+        if registry.log_format < RenewService.since_format or registry.nodes.sweep.will_remove(stored):
+            return False
+        if not stored.permanent or item.native != stored.native:
+            return False
+        # ``initial`` only carries the present status over.
+        checks = [replace(each, initial="passing") for each in item.checks]
+        stored_checks = [replace(each, initial="passing") for each in registry.health.definitions_of(stored)]
+        return checks == stored_checks and item.instance == registry.primaries.as_registered(stored)
 
     def _place(self, registration: Registration, plain: str, name: str) -> tuple[InstanceKey, Instance]:
         """Choose the key of a new service, and return it with the instance.
@@ -378,6 +403,18 @@ class Draft(Reading):
         self.authorize(NODES_SERVICE)
         self._node_name = step.name
         self.steps += self.node_steps(step)
+
+    def as_declared(self, node: CatalogNode) -> CatalogNode:
+        """``node`` as a catalog write may store it: the metadata of a declared host changes only by declaration."""
+        hosts, entry = self._node.registry.nodes.hosts, self.node(node.name)
+        if entry.name not in hosts.address_by_name or entry.unlimited_description is None:
+            # Fail if the node is declared before the commit. The state machine refuses that for any other address.
+            address = canonical_address(node.address)
+            self.conditions[HostIs(address, hosts.name_by_address.get(address))] = None
+            return node
+        self.conditions[NodeIs(node.name, entry.revision)] = None
+        declared = entry.unlimited_description.node
+        return replace(node, id=node.id or declared.id, meta=declared.meta)
 
     def node_steps(self, step: EditNode) -> list[EditNode]:
         """The steps that ``edit_node`` adds for ``step``."""

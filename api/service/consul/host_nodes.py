@@ -4,7 +4,7 @@ New registrations go to the host's *current* node: the one that an operator has 
 When a declaration begins or ends, each service stays on the *former* node until it registers again. The node checks and
 the maintenance mode of the host must apply to all its services meanwhile, so they are *mirrored* on every former node
 that is still in use. Instances of other protocols stay on the default node, and may register at any time. So that node
-always mirrors the maintenance mode.
+always mirrors the maintenance mode, and inherits the checks that it does not mirror (``Nodes.effective``).
 """
 
 from __future__ import annotations
@@ -21,12 +21,15 @@ from artemis.api.service.consul.reading import Entry, instances_on
 from artemis.api.service.consul.unowned import UNOWNED, is_unowned
 from artemis.api.service.errors import PermissionDenied
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 from artemis.api.service.text import shown
 from artemis.auth.scopes import ServiceScope
 from artemis.catalog.alarms import Scope
 from artemis.model import InstanceKey, canonical
+from artemis.nodes.migration import NODE_MAINTENANCE
 from artemis.nodes.model import EditNode, HostIs, Name, NodeCheck, NodeEntry, NodeIs
 from artemis.nodes.registrations import CatalogNode, Check
+from artemis.transactions import WORK_MAX
 
 
 class NodeMatch(NamedTuple):
@@ -142,6 +145,30 @@ class HostNodes:
                     if each.definition is not None and is_same_writer:
                         found.append(NodeMatch(name, each))
         return found
+
+    def drop_mirrors(self, draft: Draft, name: str, check_ids: Sequence[str]) -> None:
+        """Add the steps that remove the mirrors of a node's checks, which a catalog write removes or replaces."""
+        for check in draft.node(name).checks_with(check_ids):
+            if is_unowned(check) or check.is_writable(draft.scope):
+                for mirror in self._with_mirrors(draft, NodeMatch(canonical(name), check))[1:]:
+                    draft.edit_node(EditNode(mirror.node, dropped=(mirror.check.check.id,)))
+
+    async def set_maintenance(self, draft: Draft, address: str, reason: str | None) -> None:
+        """Add the steps that enable the maintenance mode of a host for a reason, or disable it if that is None."""
+        node, registry = self.current(address, draft), self._node.registry
+        draft.authorize_maintenance(None)
+        nodes = (*await self.mirrors(draft, address), self.default(address), node)
+        for each in {canonical(each.name): each for each in nodes}.values():
+            if (draft.node(each.name).maintenance is None) != (reason is None):
+                draft.edit_node(EditNode(each.name, agent=each, sets_maintenance=True, maintenance=reason))
+        # Log format 6 stored node maintenance as one pull-out per service. End those that its migration has left.
+        if reason is None and registry.management.operations:
+            index = registry.nodes.index
+            keys = list(dict.fromkeys([*index.find(("node", node.name)), *index.find(("agent", address))]))
+            changed = 0
+            async for some in slices(keys, MEDIUM_BATCH_SIZE):
+                if changed < WORK_MAX // 2:
+                    changed += sum([draft.set_pull_out(key, NODE_MAINTENANCE, None) for key in some])
 
     async def mirrors(self, draft: Draft, address: str, leaving: InstanceKey | None = None) -> list[CatalogNode]:
         """Return the former nodes that are still in use, and add the steps that clear the others.

@@ -42,6 +42,10 @@ class NodeReads:
         """The node with this name, ignoring case."""
         return self._node.registry.nodes.get(name)
 
+    def effective(self, name: str) -> NodeEntry | None:
+        """As ``get``, with the checks and the maintenance mode that the node inherits from a declared host."""
+        return self._node.registry.nodes.effective(name)
+
     def member_meta(self, name: str) -> dict[str, str]:
         """The metadata that the member with this name has in its settings."""
         return dict(self._node.registry.nodes.member_meta.get(canonical(name), ()))

@@ -25,7 +25,7 @@ class ConsulServices:
         self.host_nodes = hosts = HostNodes(node)
         self.agents = AgentService(node, store, hosts, shared.registration.missed)
         self.declarations = HostDeclarations(node, store, hosts, settings.consul_trusted_proxies)
-        self.catalog = CatalogService(node, store)
+        self.catalog = CatalogService(node, store, hosts)
         self.keys = ConsulKeys(node, shared)
         self.sessions = ConsulSessions(node, shared, hosts)
         self.transactions = ConsulTransactions(node, shared, store, self.keys, self.catalog)

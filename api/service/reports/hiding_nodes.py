@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
+from itertools import chain
 from typing import NamedTuple
 
 from artemis.api.service.access.read_limits import may_read
@@ -50,7 +51,7 @@ class HidingNodes:
             return []
         nodes = self._node.registry.nodes
         for name, service_id in registered:
-            entry = nodes.get(name)
+            entry = nodes.effective(name)
             if entry is not None and entry.hides(canonical(service_id)):
                 state = "has a critical check" if entry.maintenance is None else "is in maintenance mode"
                 text = f"The instance is hidden, because its Consul node {shown(name)} {state}. See artemis status."
@@ -86,20 +87,24 @@ class HidingNodes:
         for name in list(nodes.alarms):
             entry = nodes.get(name) or NodeEntry(name)
             first_lease_ids = nodes.first_hidden_lease_ids.get(name, {})
+            address = nodes.hosts.address_by_name.get(name, name)
+            at_address = nodes.get(address) or NodeEntry(address)
             for key, check in entry.failures().items():
-                hidden = []
-                for record in nodes.candidates(name):
+                # A declared host also hides the instances at its address. A mirror of the failure reports them itself.
+                names = [name] if key in at_address.failures() else [name, address]
+                hidden: dict[int, Record] = {}
+                for record in chain.from_iterable(map(nodes.candidates, names)):
                     if (
                         record.node_verdict == "failing"
                         and self._is_later(record, entry, check, first_lease_ids.get(key))
                         and (check is None or check.applies_to(record.service_id))
                         and may_read(scope, record.service_id)
-                        and node_name_of(record.instance) == name
+                        and node_name_of(record.instance) in names
                     ):
-                        hidden.append(record)
+                        hidden[record.lease_id] = record
                     await slicer.spend(weight(record))
                 if hidden:
-                    yield NodeFailure(entry, check, hidden)
+                    yield NodeFailure(entry, check, list(hidden.values()))
                 await slicer.spend()
             await slicer.spend()
 

@@ -73,6 +73,7 @@ SCRIPT = """
 0 team delete shop
 0 host declare db-host-1 --address 10.0.0.2 --meta rack=r7
 0 host list
+1 host end-maintenance db-host-1
 0 host undeclare db-host-1
 0 lock nightly -- true
 0 locks

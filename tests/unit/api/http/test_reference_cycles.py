@@ -130,7 +130,7 @@ def run(requests):
 
 def test_consul_transactions_and_registrations_leave_no_cycle():
     statuses, leaks = run(each for each in WRITES if each.path in ("/v1/txn", "/v1/agent/service/register"))
-    assert statuses == [200, 200]
+    assert statuses == [200, 200, 200]
     assert not leaks
 
 
