@@ -125,9 +125,9 @@ class Network:
         with ThreadPoolExecutor(1, initializer=enter, initargs=(self._namespaces[at],)) as inside:
             return inside.submit(function).result()
 
-    def request(self, url, method="GET", *, at=MACHINE, **options):
+    def request(self, url, method="GET", *, at=MACHINE, token="", **options):
         # A pooled connection would stay in the namespace of its first request.
-        headers = {"connection": "close"}
+        headers = {"connection": "close"} | ({"authorization": f"Bearer {token}"} if token else {})
         return self.call(lambda: self._http.request(method, url, headers=headers, **options), at).raise_for_status()
 
 

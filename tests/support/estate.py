@@ -25,8 +25,9 @@ def blocks(page, heading, language):
 class Estate:
     """Members on machines of their own, and an address for a load balancer, which they trust unless told otherwise."""
 
-    def __init__(self, network, size, *, trusts_proxy=True):
+    def __init__(self, network, size, *, trusts_proxy=True, access="warn"):
         self.network = network
+        self._access = access
         self.proxy = network.new_address()
         self.members = {f"n{number}": network.new_address() for number in range(1, size + 1)}
         self.url = f"http://{self.members['n1']}:8080"
@@ -35,13 +36,24 @@ class Estate:
         for name in self.members:
             self.start(name)
         self.wait_until_ready()
+        self._admin_token = ""
+        if access == "enforce":  # the token of a node is valid only there, and only until it restarts
+            self._admin_token = (network.directory / "n1" / "admin-token").read_text().strip()
+            self._admin_token = self.create_token("artemis token create tests --right admin")
+
+    def as_admin(self, script):
+        """Run a script with commands of Artemis, and return its output."""
+        return self.shell(script, self.members["n1"], {"ARTEMIS_SERVERS": self.url, "ARTEMIS_TOKEN": self._admin_token})
+
+    def create_token(self, command):
+        return re.search(r"artemis_\S+", self.as_admin(command))[0]
 
     def start(self, name, *further_flags):
         peers = ",".join(f"{each}={address}:9080" for each, address in self.members.items())
         address = self.members[name]
         flags = [
             *(f"--node-id={name}", f"--listen={address}:8080", f"--raft-listen={address}:9080", f"--peers={peers}"),
-            *(f"--data-dir={self.network.directory / name}", "--insecure", "--access=warn", "--consul"),
+            *(f"--data-dir={self.network.directory / name}", "--insecure", f"--access={self._access}", "--consul"),
             *("--check-networks=10.0.0.0/24", f"--dns-listen={address}:8600", "--dns-allowed=10.0.0.0/24"),
             "--dns-domain=consul",
         ]
@@ -70,7 +82,7 @@ class Estate:
         return path
 
     def get(self, path, **options):
-        return self.network.request(self.url + path, **options).json()
+        return self.network.request(self.url + path, token=self._admin_token, **options).json()
 
     def run_haproxy(self, config, at, ready_at):
         """Run a configuration of the manual, with the addresses of these members."""
@@ -92,7 +104,8 @@ class Estate:
         return sorted((row["Node"]["Node"], row["Service"]["ID"]) for row in rows)
 
     def findings(self):
-        reports = (self.network.request(f"http://{each}:8080/api/status/report") for each in self.members.values())
+        urls = [f"http://{each}:8080/api/status/report" for each in self.members.values()]
+        reports = [self.network.request(url, token=self._admin_token) for url in urls]
         return {finding["code"] for report in reports for finding in report.json()["findings"]}
 
     def shell(self, script, at, environment=None, directory=None):
@@ -101,7 +114,7 @@ class Estate:
         assert container.wait(START_S) == 0, container.log
         return container.log
 
-    def run_nomad(self, address, consul, *, is_server):
+    def run_nomad(self, address, consul, token, *, is_server):
         """Run a Nomad client, which finds its server through Consul's API."""
         (recipe,) = blocks("integrations.md", "Nomad", "hcl")
         directory = self.network.directory / f"nomad-{address}"
@@ -129,7 +142,7 @@ class Estate:
             self.file(f"nomad-{address}.hcl", recipe.replace("127.0.0.1:8081", consul)),
         )
         command = ["nomad", "agent", *(f"-config={file}" for file in files)]
-        return self.network.run(command, {"CHECKPOINT_DISABLE": "1"}, at=address)
+        return self.network.run(command, {"CHECKPOINT_DISABLE": "1", "CONSUL_HTTP_TOKEN": token}, at=address)
 
 
 def until_passing(estate, service, count):

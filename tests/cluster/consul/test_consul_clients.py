@@ -12,7 +12,7 @@ import pytest
 from jepsen_lite.cluster import HOST, free_ports
 from jepsen_lite.waiting import until
 from tests.differential.consul import servers
-from tests.support import programs, spring
+from tests.support import programs, recipe_tokens, spring
 from tests.support.environment import require
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -24,10 +24,24 @@ PROMETHEUS = "prometheus-with-consul"
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    with servers.artemis(tmp_path_factory.mktemp("node")) as server:
-        url = f"http://{HOST}:{server.port}"
-        with httpx.Client(base_url=url, timeout=30, trust_env=False, headers={"connection": "close"}) as client:
-            yield client
+    with servers.artemis(tmp_path_factory.mktemp("node")) as server, client_of(server) as client:
+        yield client
+
+
+@pytest.fixture(scope="module")
+def enforcing(tmp_path_factory):
+    """A client with the admin token of a node that requires tokens."""
+    with servers.artemis(tmp_path_factory.mktemp("enforcing"), enforce=True) as server, client_of(server) as client:
+        yield client
+
+
+def client_of(server):
+    headers = {"connection": "close", "x-consul-token": server.token or ""}
+    return httpx.Client(base_url=f"http://{HOST}:{server.port}", timeout=30, trust_env=False, headers=headers)
+
+
+def create_token(node, command):
+    return recipe_tokens.create(str(node.base_url), node.headers["x-consul-token"], command)
 
 
 def in_traffic(node, service):
@@ -46,6 +60,7 @@ def test_the_command_line(node, tmp_path):
         return done.stdout
 
     assert command("members").splitlines()[1].split()[:4] == ["n1", node.base_url.netloc.decode(), "alive", "server"]
+    assert {"agent:", "consul:", "\tleader = true"} <= set(command("info").splitlines())
     command("services", "register", "-name=cli", "-port=81", "-tag=blue", "-meta=team=shop")
     file = tmp_path / "service.json"
     file.write_text(json.dumps({"service": {"name": "cli", "id": "filed", "port": 82, "check": {"ttl": "1h"}}}))
@@ -109,6 +124,20 @@ def test_py_consul(node):
         assert client.kv.get("missing")[1] is None
 
 
+def test_py_consul_with_a_token(enforcing):
+    """It sends no token to the routes that need none in Consul, and has an exception for each of 401 and 403."""
+    token = create_token(enforcing, "artemis token create py --read-keys config/")
+    address = {"host": HOST, "port": enforcing.base_url.port}
+    with consul.Consul(token=token, **address) as client, consul.Consul(token="unknown", **address) as stranger:
+        for each in client, stranger:
+            assert [each.status.leader()] == each.status.peers() == [enforcing.base_url.netloc.decode()]
+            assert each.catalog.datacenters() == ["dc1"]
+        assert client.kv.get("config/missing")[1] is None
+        for each, cause in (client, "Permission denied"), (stranger, "ACL not found"):
+            with pytest.raises(consul.ACLPermissionDenied, match=cause):
+                each.kv.get("secret/missing")
+
+
 def test_prometheus_follows_instances_of_any_protocol(node, tmp_path):
     require(PROMETHEUS)
     port, first, second = free_ports(3)
@@ -145,9 +174,11 @@ def test_prometheus_follows_instances_of_any_protocol(node, tmp_path):
 
 
 @pytest.mark.repetition
-def test_two_spring_replicas_are_checked_and_survive_a_pause_and_a_rolling_redeploy(node, tmp_path):
+def test_two_spring_replicas_are_checked_and_survive_a_pause_and_a_rolling_redeploy(enforcing, tmp_path):
     """One replica has Spring's default, an HTTP check every 10 s. The other reports to a TTL check instead."""
+    node = enforcing
     defaults = {
+        "spring.cloud.consul.discovery.acl-token": create_token(node, recipe_tokens.recipe("integrations.md", "shop")),
         "spring.application.name": "shop",
         "spring.cloud.consul.host": HOST,
         "spring.cloud.consul.port": node.base_url.port,
@@ -187,9 +218,11 @@ def test_two_spring_replicas_are_checked_and_survive_a_pause_and_a_rolling_redep
             replica.resume()
         assert_serving(*replicas)
 
+        drain = node.post(f"{probed.url}/actuator/serviceregistry", json={"status": "OUT_OF_SERVICE"})
+        assert drain.status_code == 500, "Spring sends no token with that"
         for _ in range(2):
             old, other = replicas
-            assert node.post(f"{old.url}/actuator/serviceregistry", json={"status": "OUT_OF_SERVICE"}).is_success
+            node.put(f"/v1/agent/service/maintenance/shop-{old.port}?enable=true").raise_for_status()
             assert_serving(other)
             old.terminate(SETTLE_S)
             # With the same port, it has the id of the instance that was drained.

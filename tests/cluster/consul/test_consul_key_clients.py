@@ -19,7 +19,7 @@ from jepsen_lite.environment import download_environment
 from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.differential.consul import servers
-from tests.support import spring
+from tests.support import recipe_tokens, spring
 from tests.support.command_line import ARTEMIS
 from tests.support.environment import require
 from tests.support.paths import ROOT
@@ -42,6 +42,18 @@ def server(tmp_path_factory):
     start = servers.consul if os.environ.get("AGAINST_CONSUL") else servers.artemis
     with start(tmp_path_factory.mktemp("server")) as started, client_of(started.port) as client:
         yield client
+
+
+@pytest.fixture(scope="module")
+def enforcing(tmp_path_factory):
+    """A client with the admin token of a node that requires tokens."""
+    with servers.artemis(tmp_path_factory.mktemp("enforcing"), enforce=True) as node, client_of(node.port) as client:
+        client.headers["x-consul-token"] = node.token
+        yield client
+
+
+def create_token(server, command):
+    return recipe_tokens.create(f"http://{server.base_url.netloc.decode()}", server.headers["x-consul-token"], command)
 
 
 @pytest.fixture(scope="module")
@@ -276,22 +288,28 @@ def test_holders_keep_their_locks_while_other_members_die_and_restart(start, go_
 
 
 TEMPLATE = (
+    '{{ range service "web" }}{{ .Port }} {{ end }}'
     '{{ key "tpl/name" }} {{ keyOrDefault "tpl/limit" "10" }} {{ keyExists "tpl/flag" }}'
     '{{ range ls "tpl/hosts" }} {{ .Key }}={{ .Value }}{{ end }};{{ range tree "tpl/hosts" }} {{ .Key }}{{ end }}'
 )
 
 
 @pytest.mark.parametrize("flags", [[], ["-dedup"]], ids=["plain", "dedup"])
-def test_consul_template(server, start, go_programs, tmp_path, flags):
+def test_consul_template(enforcing, start, go_programs, tmp_path, flags):
     """With ``-dedup``, one of the two processes holds a lock and passes the data on through the locked key."""
+    server, command = enforcing, recipe_tokens.recipe("consul.md", "templates").replace("config/", "tpl/")
+    token = create_token(server, f"{command} --force {'--write-keys consul-template/dedup/' if flags else ''}")
     server.delete("kv/tpl/?recurse")
+    server.put("agent/service/register", json={"Name": "web", "Port": 80}).raise_for_status()
     template, outputs = tmp_path / "template", [tmp_path / "first", tmp_path / "second"]
     template.write_text(TEMPLATE)
     for output in outputs:
-        start(server, go_programs / "consul-template", *flags, f"-template={template}:{output}")
+        start(
+            server, go_programs / "consul-template", *flags, f"-consul-token={token}", f"-template={template}:{output}"
+        )
 
     def await_text(text):
-        until(lambda: [each.exists() and each.read_text() for each in outputs], equals=[text, text])
+        until(lambda: [each.exists() and each.read_text() for each in outputs], equals=[f"80 {text}"] * 2)
 
     put(server, "tpl/name", "shop")
     await_text("shop 10 false;")
@@ -304,6 +322,13 @@ def test_consul_template(server, start, go_programs, tmp_path, flags):
     if flags:
         (shared,) = server.get("kv/consul-template/dedup/?recurse").json()
         assert shared["Session"] in session_ids(server)
+    else:
+        # A key that the token may not read is an error, and is not replaced by its default.
+        template.write_text('{{ keyOrDefault "secret/limit" "10" }}')
+        once = "-once", "-consul-retry=false", f"-consul-token={token}", f"-template={template}:{tmp_path / 'third'}"
+        denied = start(server, go_programs / "consul-template", *once)
+        assert (denied.process.wait(SETTLE_S) != 0, (tmp_path / "third").exists()) == (True, False)
+        assert "Permission denied" in "".join(denied.lines())
 
 
 def test_traefik_takes_its_routes_from_keys(server, start):
@@ -330,12 +355,15 @@ def test_traefik_takes_its_routes_from_keys(server, start):
 
 
 @pytest.mark.repetition(of="cluster/consul/test_consul_key_clients.py::test_consul_template")
-def test_spring_cloud_consul_config_refreshes(server, tmp_path):
+def test_spring_cloud_consul_config_refreshes(enforcing, tmp_path):
     """Spring watches four prefixes in turn, each for 55 s. A change shows sooner only if missing prefixes wake too."""
+    server = enforcing
     put(server, "config/application/greeting", "shared")
+    token = create_token(server, recipe_tokens.recipe("integrations.md", "shop"))
     properties = {
         "spring.application.name": "shop",
         "spring.profiles.active": "live",
+        "spring.cloud.consul.config.acl-token": token,
         "spring.config.import": f"consul:{server.base_url.netloc.decode()}",
     }
     with spring.running("consul-config", *free_ports(1), tmp_path, properties) as application:

@@ -19,7 +19,7 @@ import pytest
 from jepsen_lite.namespaces import NETWORK, NamespaceCluster, obstacle
 from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
-from tests.support import postgres, programs
+from tests.support import postgres, programs, recipe_tokens
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -39,7 +39,7 @@ class Database:
     """A host with Patroni and PostgreSQL."""
 
     def __init__(self, cluster, name, stack):
-        self.name = name
+        self.name, self._token = name, cluster.token
         namespace, self.address = cluster.add_host(name)
         # Before it promotes, Patroni asks the other server whether it is still the primary. That would hide a lock that
         # was given away too early, so the servers cannot reach each other's REST API.
@@ -63,7 +63,7 @@ class Database:
         return {
             "scope": "db",
             "name": self.name,
-            "consul": {"host": "127.0.0.1:8500", "register_service": True},
+            "consul": {"host": "127.0.0.1:8500", "register_service": True, "token": self._token},
             "restapi": {"listen": f"{self.address}:8008", "connect_address": f"{self.address}:8008"},
             "bootstrap": {"dcs": {}, "initdb": ["no-sync", "no-locale"]},
             "watchdog": {"mode": "off"},  # by default Patroni would use the device of the machine that runs the tests
@@ -122,7 +122,7 @@ class Application:
 
 def read_key(cluster, name):
     url = f"{cluster.addresses[cluster.leader()].url}/v1/kv/service/db/{name}"
-    return httpx.get(url, timeout=30, trust_env=False).text
+    return httpx.get(url, headers={"x-consul-token": cluster.token}, timeout=30, trust_env=False).text
 
 
 @pytest.fixture
@@ -131,11 +131,14 @@ def cluster(tmp_path):
         pytest.skip(f"no network namespaces: {reason}")
     if not all(map(postgres.find_program, ("patroni", "postgres", "haproxy", "unshare"))):
         pytest.skip("needs patroni, postgres, haproxy and unshare")
-    flags = ("--consul", f"--check-networks={NETWORK}.0/24", f"--dns-listen=0.0.0.0:{DNS_PORT}")
+    flags = ("--consul", "--access=enforce", f"--check-networks={NETWORK}.0/24", f"--dns-listen=0.0.0.0:{DNS_PORT}")
     cluster = NamespaceCluster(tmp_path, arguments=[*flags, f"--dns-allowed={NETWORK}.0/24"])
     for node, process in cluster.nodes.items():
         process.command += (f"--listen=0.0.0.0:{cluster.addresses[node].http_port}",)  # of its namespace
     with checked(cluster):
+        admin_token = (cluster.data_dir("n1") / "admin-token").read_text().strip()
+        command = recipe_tokens.recipe("consul.md", "patroni")
+        cluster.token = recipe_tokens.create(cluster.addresses["n1"].url, admin_token, command)
         yield cluster
 
 

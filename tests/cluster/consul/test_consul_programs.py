@@ -11,7 +11,7 @@ import yaml
 from jepsen_lite.cluster import HOST
 from jepsen_lite.waiting import until
 from tests.differential.consul import servers
-from tests.support import consul_java, programs, spring
+from tests.support import consul_java, programs, recipe_tokens, spring
 from tests.support.containers import container_network
 from tests.support.estate import START_S, Estate, blocks, until_passing
 
@@ -74,10 +74,15 @@ def flattened(settings, prefix=""):
             yield f"{prefix}{name}", str(value).lower() if isinstance(value, bool) else value
 
 
+def application_token(estate, name):
+    return estate.create_token(recipe_tokens.recipe("integrations.md", "shop").replace("shop", name))
+
+
 def run_micronaut(estate, consul, name, *overrides):
     (recipe,) = blocks("integrations.md", "Micronaut", "properties")
     settings = dict(line.split("=") for line in (*recipe.replace("127.0.0.1:8081", consul).split(), *overrides))
     settings |= {"micronaut.application.name": name, "micronaut.server.port": 8000}
+    settings["consul.client.asl-token"] = application_token(estate, name)
     command = consul_java.command("micronaut", *(f"--{key}={each}" for key, each in settings.items()))
     return estate.network.run(command, {"HOSTNAME": name}, name=name)
 
@@ -88,8 +93,9 @@ def run_spring(estate, consul):
     settings = dict(flattened(yaml.safe_load(recipe)))
     settings |= {"spring.cloud.consul.host": host, "spring.cloud.consul.port": port}
     settings |= {"spring.application.name": "spring", "server.port": 8000}
+    variables = {"CONSUL_TOKEN": application_token(estate, "spring")}
     java = ["java", "-Xmx256m", *spring.QUICK, "-cp", spring.class_path("consul-client"), "Application"]
-    return estate.network.run([*java, *(f"--{key}={each}" for key, each in settings.items())])
+    return estate.network.run([*java, *(f"--{key}={each}" for key, each in settings.items())], variables)
 
 
 @pytest.mark.repetition(of="contract/test_consul_replayed_clients.py::test_two_nomad_clients_keep_their_services")
@@ -97,17 +103,18 @@ def run_spring(estate, consul):
 @pytest.mark.parametrize("route", ["directly", "behind-haproxy"])
 def test_nomad_deploys_a_job_from_two_hosts_and_applications_outlast_two_minutes_without_a_quorum(route, tmp_path):
     with container_network(tmp_path) as network:
-        estate = Estate(network, 3)
+        estate = Estate(network, 3, access="enforce")
         consul = f"{estate.members['n1']}:8080"
         if route == "behind-haproxy":
             estate.run_load_balancer()
             consul = f"{estate.proxy}:8080"
         first, second = network.new_address(), network.new_address()
-        estate.shell(f"artemis host declare db-host-1 --address {first} --meta rack=r7 --server {estate.url}", first)
+        estate.as_admin(f"artemis host declare db-host-1 --address {first} --meta rack=r7")
+        token = estate.create_token(recipe_tokens.recipe("integrations.md", "nomad"))
 
-        estate.run_nomad(first, consul, is_server=True)
+        estate.run_nomad(first, consul, token, is_server=True)
         until_passing(estate, "nomad", 3)  # its HTTP, RPC and gossip ports
-        estate.run_nomad(second, consul, is_server=False)
+        estate.run_nomad(second, consul, token, is_server=False)
         until_passing(estate, "nomad-client", 2)
         nomad = f"http://{first}:4646"
 
@@ -137,6 +144,8 @@ def test_nomad_deploys_a_job_from_two_hosts_and_applications_outlast_two_minutes
         (row,) = estate.get("/v1/health/service/micronaut")
         assert row["Service"]["Address"] == applications["micronaut"].ip
         targets = [*tasks.values(), f"{applications['spring'].ip}:8000/"]
+        health = f"{applications['spring'].ip}:8000/actuator/health"
+        assert estate.responds(health), "Spring's health indicator sends no token"
 
         def serves(container):
             """Whether its HTTP server responds. The status of /health depends on the registry."""

@@ -71,7 +71,8 @@ def _normal_cluster(path: str, body: object) -> object:
         allowed("newer-fields")
         allowed("omitted-fields")
         names = sorted(body["Config"].keys() - {"PrimaryDatacenter", "BuildDate"})
-        return names, config, body["Meta"], _normal_cluster("agent/members", [body["Member"]])
+        stats = {name: sorted(body["Stats"][name]) for name in ("agent", "consul")}
+        return names, config, stats, body["Meta"], _normal_cluster("agent/members", [body["Member"]])
     if path == "agent/members" and isinstance(body, list | None):
         tags = [[each["Tags"][name] for name in ("role", "dc", "vsn")] for each in body or ()]
         return tags, [{**each, "Port": 0, "Tags": 0} for each in body or ()]

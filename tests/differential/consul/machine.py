@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
-import re
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +14,7 @@ from hypothesis import note
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, rule
 
-from tests.differential.consul import servers
+from tests.differential.consul import servers, token_machine
 from tests.differential.consul import strategies as calls
 from tests.differential.consul.comparison import allowed, assert_same
 from tests.differential.consul.key_machine import KeyMachine
@@ -40,12 +38,6 @@ READS = {
 }
 
 
-def _has_only_a_ttl_check(body: dict) -> bool:
-    fields = {name.lower(): value for name, value in body.items()}
-    checks = [*filter(None, [fields.get("check")]), *(fields.get("checks") or ())]
-    return len(checks) == 1 and "TTL" in checks[0]
-
-
 class ConsulMachine(DifferentialMachine):
     def __init__(self, consul: Server, artemis: Server, target: str) -> None:
         super().__init__()
@@ -65,29 +57,12 @@ class ConsulMachine(DifferentialMachine):
 
     def write(self, path: str, query=(), body=None) -> Response:
         note(f"PUT {path} {query} {body}")
-        if path == "agent/service/register" and _has_only_a_ttl_check(body):
-            response = self.register_leniently(query, body)
-        else:
-            response = self.both("PUT", path, query, body)
+        response = self.both("PUT", path, query, body)
         for listing in STATE:
             self.both("GET", listing)
         for name in self.consul.call("GET", "catalog/services").body if response.status == 200 else ():
             self.both("GET", f"health/service/{name}")
         return response
-
-    def register_leniently(self, query, body) -> Response:
-        """Register a service on both servers. If Consul refuses it, Artemis must refuse it too, or warn."""
-        path = "agent/service/register"
-        theirs = self.consul.call("PUT", path, query, body)
-        if theirs.status not in (400, 500) or not allowed("ttl-services"):
-            assert_same(path, theirs, self.artemis.call("PUT", path, query, body))
-            return theirs
-        # Under other ids, so that the servers stay equal.
-        renamed = json.loads(re.sub(r'(?i)("check_?id": ")(?!")', r"\1refused ", json.dumps(body))) | {"id": "refused"}
-        ours = self.artemis.call("PUT", path, query, renamed)
-        assert ours.status == 400 or (ours.status, "warning" in ours.headers) == (200, True), ours
-        self.artemis.call("PUT", "agent/service/deregister/refused")
-        return theirs
 
     def known(self, data, listing: str, anything):
         """Mostly an id that the agent has."""
@@ -266,4 +241,10 @@ class ConsulMachine(DifferentialMachine):
 def machines(directory: Path) -> Iterator[list[Callable[[], DifferentialMachine]]]:
     """Start the servers, and yield a function for each kind of machine."""
     with servers.consul(directory) as consul, servers.artemis(directory) as artemis, servers.check_target() as target:
-        yield [partial(ConsulMachine, consul, artemis, target), partial(KeyMachine, consul, artemis)]
+        (enforcing := directory / "enforcing").mkdir()
+        with token_machine.servers_with_tokens(enforcing) as with_tokens:
+            yield [
+                partial(ConsulMachine, consul, artemis, target),
+                partial(KeyMachine, consul, artemis),
+                partial(token_machine.TokenMachine, *with_tokens),
+            ]

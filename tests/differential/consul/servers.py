@@ -23,6 +23,8 @@ from tools.local_cluster import LocalCluster
 
 NODE = "n1"
 """The name of both servers."""
+MANAGEMENT_TOKEN = "7e57ab1e-0000-4000-8000-000000000001"
+"""The first token of a Consul with ACLs."""
 
 
 class Response(NamedTuple):
@@ -34,15 +36,17 @@ class Response(NamedTuple):
 class Server:
     """A connection to the Consul API of either server."""
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, token: str | None = None) -> None:
         self.port = port
+        self.token = token
         self._connection = http.client.HTTPConnection(HOST, port, timeout=60)
 
     def call(self, method: str, path: str, query=(), body=None) -> Response:
         """A ``body`` is sent as JSON, unless it is bytes."""
         target = f"/v1/{path}?{urlencode(query)}" if query else f"/v1/{path}"
+        content = body if isinstance(body, bytes | None) else json.dumps(body)
         try:
-            self._connection.request(method, target, body if isinstance(body, bytes | None) else json.dumps(body))
+            self._connection.request(method, target, content, {"x-consul-token": self.token} if self.token else {})
             response = self._connection.getresponse()
         except (OSError, http.client.HTTPException):
             self.close()
@@ -76,8 +80,8 @@ def empty(server: Server) -> None:
             server.call("PUT", "catalog/deregister", body={"Node": node["Node"]})
 
 
-def _when_ready(port: int, name: str) -> Server:
-    server = Server(port)
+def _when_ready(port: int, name: str, token: str | None) -> Server:
+    server = Server(port, token)
 
     def lists_itself():
         assert server.call("GET", "health/service/consul", {"passing": "1"})[1][0:1] not in ([], "")
@@ -123,23 +127,28 @@ def agent_settings(http_port: int, server_port: int, gossip_port: int, dns_port:
 
 
 @contextlib.contextmanager
-def consul(directory: Path, dns_port: int = -1) -> Iterator[Server]:
-    """A single agent in server mode that keeps its state in memory."""
+def consul(directory: Path, dns_port: int = -1, *, enforce: bool = False) -> Iterator[Server]:
+    """A single agent in server mode that keeps its state in memory. With ``enforce``, it denies by default."""
     http_port, *other_ports = free_ports(3)
     file = directory / "consul.json"
-    file.write_text(json.dumps(agent_settings(http_port, *other_ports, dns_port)))
+    settings, token = agent_settings(http_port, *other_ports, dns_port), MANAGEMENT_TOKEN if enforce else None
+    if enforce:
+        settings["primary_datacenter"] = "dc1"
+        settings["acl"] = {"enabled": True, "default_policy": "deny", "tokens": {"master": token, "agent": token}}
+    file.write_text(json.dumps(settings))
     with running(directory, "consul", "agent", "-dev", f"-config-file={file}"):
-        with contextlib.closing(_when_ready(http_port, "Consul")) as server:
+        with contextlib.closing(_when_ready(http_port, "Consul", token)) as server:
             yield server
 
 
 @contextlib.contextmanager
-def artemis(directory: Path, *flags: str) -> Iterator[Server]:
-    """A single node that may probe only 127.0.0.1."""
+def artemis(directory: Path, *flags: str, enforce: bool = False) -> Iterator[Server]:
+    """A single node that may probe only 127.0.0.1. With ``enforce``, the result sends the node's admin token."""
     patient = ("--request-timeout-ms", "20000", "--keep-alive-s", "600")
     arguments = ("--consul", "--no-rate-limiting", "--check-networks", HOST, *patient, *flags)
-    with LocalCluster(directory, size=1, arguments=arguments) as cluster:
-        with contextlib.closing(_when_ready(cluster.addresses[NODE].http_port, "Artemis")) as server:
+    with LocalCluster(directory, size=1, arguments=(*arguments, *["--access=enforce"] * enforce)) as cluster:
+        token = (cluster.data_dir(NODE) / "admin-token").read_text().strip() if enforce else None
+        with contextlib.closing(_when_ready(cluster.addresses[NODE].http_port, "Artemis", token)) as server:
             yield server
 
 

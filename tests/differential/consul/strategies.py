@@ -28,7 +28,6 @@ def some(required=None, **optional):
 
 allowed("case")  # ids and names are in one case only
 allowed("long-ids")
-allowed("ttl-calls")  # only reads name a namespace, and check/update gets no other fields
 SERVICE_IDS = one_of("web", "web-1", "db", "a/b ü")
 SERVICE_NAMES = one_of("web", "db", "a.b_c")
 EXTERNAL_NODES = one_of("ext-1", "ext-2")

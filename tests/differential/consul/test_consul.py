@@ -10,6 +10,7 @@ from tests.differential.consul import servers
 from tests.differential.consul.comparison import allowed, assert_same
 from tests.differential.consul.key_machine import KeyMachine
 from tests.differential.consul.machine import ConsulMachine
+from tests.differential.consul.token_machine import TokenMachine, servers_with_tokens
 from tests.differential.harness import run
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -28,6 +29,15 @@ def test_generated_calls_show_no_difference(pair):
 
 def test_generated_calls_for_keys_and_sessions_show_no_difference(pair):
     assert run(lambda: KeyMachine(*pair[:2]), seed=1, seconds=600, rounds=2).steps > 50
+
+
+def test_generated_calls_with_tokens_show_no_difference(tmp_path):
+    with servers_with_tokens(tmp_path) as (consul, artemis, secrets):
+        assert run(lambda: TokenMachine(consul, artemis, secrets), seed=1, seconds=600, rounds=2).steps > 50
+        # A token with more permissions than its equivalent is noticed.
+        wrong = secrets | {"web": (secrets["web"][0], secrets["admin"][1])}
+        with pytest.raises(AssertionError, match="Consul: "):
+            run(lambda: TokenMachine(consul, artemis, wrong), seed=1, seconds=600)
 
 
 def test_a_session_expires_after_twice_its_ttl_and_its_lock_delay_follows(pair):
