@@ -150,6 +150,8 @@ INTERRUPTIONS: Final = 12
 
 # Format 13, written by version 0.10.0, adds ``RenewService``.
 
+BACKUP_MEMBERS: Final = 13
+"""A backup names the members of its cluster (``backup``)."""
 KEY_GRANTS: Final = 13
 """The state records the revision at which each token last gained key prefixes (``Auth.key_grants``)."""
 MINIMUM_OF_ADDRESSES: Final = 13
@@ -157,6 +159,8 @@ MINIMUM_OF_ADDRESSES: Final = 13
 (``management.minimum``)."""
 PULL_OUTS_BY_AUTHOR: Final = 13
 """A target has one pull-out for each author, and a bring-back ends that of its author first (``management.part``)."""
+ACCESS_IN_SETS: Final = 13
+"""A set of ``artemis apply`` may own tokens and issuers, and a transaction may change issuers (``ownership``)."""
 HOST_COVERS_ADDRESS: Final = 13
 """The checks and the maintenance mode of a declared host also apply to the instances on the node that is named after
 its address (``Nodes.effective``)."""

@@ -18,7 +18,11 @@ from typing import Literal
 from zlib import crc32
 
 import msgspec
+from msgspec.structs import replace
 
+from artemis import formats
+from artemis.auth.issuers import Issuers
+from artemis.auth.tokens import Auth
 from artemis.catalog.part import Catalog
 from artemis.coordination.primaries import Primaries
 from artemis.health.part import Health
@@ -42,7 +46,8 @@ _ROW_BYTES = 100
 
 _RECENT_SETS_MAX = 1_000
 
-Kind = Literal["instance", "rule", "primary", "failover", "key", "team"]
+Kind = Literal["instance", "rule", "primary", "failover", "key", "team", "issuer", "token"]
+ACCESS_KINDS: tuple[Kind, ...] = ("issuer", "token")
 ABSENT = b""
 """The version of an object that does not exist."""
 
@@ -55,7 +60,7 @@ class ObjectRef(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
     kind: Kind
     service_id: str = ""
     name: str = ""
-    """The instance id, the name of the rule or team, or the key."""
+    """The instance id, the name of the rule, team, issuer or token, or the key."""
     region_id: str = ""
 
     @property
@@ -99,6 +104,10 @@ class UpdateSet(Command, frozen=True, tag=146):
     since_format = 8
     set_name: str
     entries: tuple[SetEntry, ...]
+
+    def required_format(self) -> int:
+        has_access = any(entry.ref.kind in ACCESS_KINDS for entry in self.entries)
+        return formats.ACCESS_IN_SETS if has_access else self.since_format
 
     def work(self) -> int:
         return len(self.entries)
@@ -151,6 +160,13 @@ def version_of(ref: ObjectRef, state: State) -> bytes:
             content = None if entry is None else entry.revision
         case "team":
             content = state.part(Teams).by_name.get(ref.name)
+        case "issuer":
+            if (issuer := state.part(Issuers).by_name.get(ref.name)) is not None:
+                content = replace(issuer, keys=() if issuer.source else issuer.keys, keys_at_ms=0, version=0)
+        case "token":
+            # Neither use nor a rotation counts as a change, which would keep a prune from revoking the token.
+            if (token := state.part(Auth).tokens.get(ref.name)) is not None:
+                content = replace(token.extended(), used_at_ms=0, digest=b"", former_secrets=(), rotated_by=None)
     return ABSENT if content is None else blake2b(_encoder.encode(content), digest_size=8).digest()
 
 

@@ -148,6 +148,8 @@ class ServiceLayer:
             self.keys,
             self.hiding_nodes,
             self.teams,
+            self.issuers,
+            self.clock,
         )
         self.apply = ApplyService(node, services)
         self.definitions = DefinitionReads(node, self.authorizer, settings.region_id)

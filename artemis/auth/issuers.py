@@ -12,8 +12,8 @@ from zlib import crc32
 import msgspec
 from msgspec.structs import replace
 
-from artemis.outcomes import Refused, Stored
-from artemis.part import Command, Part, Section, SectionReader, State
+from artemis.outcomes import RefusalReason, Refused, Stored
+from artemis.part import Command, Ledger, Part, Plan, Section, SectionReader, State
 
 ISSUERS_MAX = 100
 
@@ -84,12 +84,24 @@ class SetIssuerKeys(Command, frozen=True, tag=173):
     keys: tuple[SigningKey, ...]
 
 
+class _IssuerLedger(Ledger):
+    """The issuers that a transaction stores. Its deletions make no room for them."""
+
+    def __init__(self) -> None:
+        self.names = set[str]()
+
+    def refusal(self, plan: Plan, state: State) -> RefusalReason | None:
+        return "quota" if len(self.names.union(state.part(Issuers).by_name)) > ISSUERS_MAX else None
+
+
 class Issuers(Part):
     """The part that holds the issuers."""
 
     name = "issuers"
     since_format = 9
     commands = (PutIssuer, DeleteIssuer, SetIssuerKeys)
+    steps = (PutIssuer, DeleteIssuer)
+    """Only together with an ``UpdateSet`` that names the issuer, which requires ``formats.ACCESS_IN_SETS``."""
 
     def __init__(self, state: State) -> None:
         self._version = 0
@@ -101,19 +113,27 @@ class Issuers(Part):
         self.checksum = crc32(msgspec.msgpack.encode(list(by_name.values())))
 
     def execute(self, command: PutIssuer | DeleteIssuer | SetIssuerKeys, state: State) -> Stored | Refused:
-        name = command.issuer.name if isinstance(command, PutIssuer) else command.name
-        former = self.by_name.get(name)
-        match command:
-            case PutIssuer():
-                if former is None and len(self.by_name) >= ISSUERS_MAX:
-                    return Refused(state.revision, "quota")
-                self._store(command.issuer, state)
-            case DeleteIssuer():
-                self._replace_all({each.name: each for each in self.by_name.values() if each is not former})
-            case SetIssuerKeys():
-                if former is None or former.version != command.version:
-                    return Refused(state.revision, "conflict")
-                self._store(replace(former, keys=command.keys), state)
+        if isinstance(command, SetIssuerKeys):
+            former = self.by_name.get(command.name)
+            if former is None or former.version != command.version:
+                return Refused(state.revision, "conflict")
+            command = PutIssuer(replace(former, keys=command.keys))
+        is_new = isinstance(command, PutIssuer) and command.issuer.name not in self.by_name
+        if is_new and len(self.by_name) >= ISSUERS_MAX:
+            return Refused(state.revision, "quota")
+        return self.perform(command, state)
+
+    def plan(self, step: PutIssuer | DeleteIssuer, plan: Plan, state: State) -> RefusalReason | None:
+        if isinstance(step, PutIssuer):
+            plan.ledger(_IssuerLedger).names.add(step.issuer.name)
+        return None
+
+    def perform(self, step: PutIssuer | DeleteIssuer, state: State) -> Stored:
+        former = self.by_name.get(step.issuer.name if isinstance(step, PutIssuer) else step.name)
+        if isinstance(step, PutIssuer):
+            self._store(step.issuer, state)
+        else:
+            self._replace_all({each.name: each for each in self.by_name.values() if each is not former})
         return Stored(state.revision, former is not None)
 
     def _store(self, issuer: Issuer, state: State) -> None:

@@ -20,7 +20,7 @@ from artemis.api.cli.progress import DELAY_S, progress_bar
 from artemis.api.cli.streams import STANDARD
 from artemis.api.repeatable_options import repeatable_option
 from artemis.api.service.text import counted
-from artemis.errors import ArtemisError
+from artemis.errors import ArtemisError, InvalidInput
 
 
 def _set_name(text: str) -> str:
@@ -58,8 +58,9 @@ def _print_schema(context: click.Context, _option: click.Parameter, is_given: bo
 @click.option(
     "--force",
     is_flag=True,
-    help="Keep the stored value where a variable is empty or unset, accept a carriage return in a variable, and "
-    "discard the staged weights of rules that change.",
+    help="Keep the stored value where a variable is empty or unset, accept a carriage return in a variable, "
+    "discard the staged weights of rules that change, and make the changes to tokens and issuers that their own "
+    "commands make only with --force.",
 )
 @single_option(
     "--set",
@@ -76,7 +77,7 @@ def _print_schema(context: click.Context, _option: click.Parameter, is_given: bo
     "--schema", is_flag=True, is_eager=True, expose_value=False, callback=_print_schema, help="Print the JSON Schema."
 )
 def apply(paths: tuple[str, ...], set_name: str | None, by: str | None, yes: bool, force: bool, **flags: Any) -> int:
-    """Create and update permanent instances, rules, primaries, failover policies, keys and teams from files.
+    """Create and update instances, rules, primaries, failover policies, keys, teams, issuers and tokens from files.
 
     All files are validated first: if one has an error, nothing changes. The files of one apply form a set, and the
     cluster records which objects each set has created.
@@ -157,7 +158,7 @@ def export(
 
     DIRECTORY gets a file for each kind. Without it, or with -, one file goes to stdout. With --service or --keys, only
     what they name is exported. Check headers, check URLs with a query, and values that came from environment variables
-    are written as references to variables.
+    are written as references to variables. An admin also gets the issuers and tokens, without their secrets.
 
     Example: artemis export registry --format yaml --service orders --keys config/orders/
     """
@@ -180,7 +181,7 @@ def export(
     unverified: list[str] = []
     hidden: list[dict[str, Any]] = []
     for section in SECTIONS:
-        if section == "teams" and (services or key_prefixes):
+        if section in ("teams", "issuers", "tokens") and (services or key_prefixes):
             continue
         prefixes = key_prefixes if section == "keys" else [prefix.lower() for prefix in services]
         for page in _read_section(section, list(prefixes) if services or key_prefixes else [""]):
@@ -225,6 +226,9 @@ def _read_section(section: str, prefixes: list[str]) -> Iterator[dict[str, Any]]
         try:
             page = api_client.read("apply/definitions", section=section, prefix=prefix, hidden="true")
         except ArtemisError as exc:
+            if section in ("issuers", "tokens") and isinstance(exc, InvalidInput) and exc.field == "section":
+                warn(f"Left out any {section}, which a node of version 0.9.0 does not export.")
+                return
             raise cluster_error(exc) from exc
         yield page
 
@@ -238,7 +242,10 @@ def _remark_on(found: dict[str, list[dict[str, Any]]]) -> None:
     checks = [check for instance in found.get("instances", ()) for check in instance.get("checks", ())]
     values = [value for check in checks for value in (check.get("url"), *check.get("headers", {}).values())]
     values += [key.get("value") for key in found.get("keys", ())]
+    values += [row.get("bearer") or row.get("secret") for row in (*found.get("issuers", ()), *found.get("tokens", ()))]
     if secrets := len({value["env"] for value in values if isinstance(value, dict)}):
         hint(f"The files refer to {counted(secrets, 'variable')} for secrets. Set them for another cluster.")
+    if count := sum(row.keys().isdisjoint(("secret", "certificate", "issuer")) for row in found.get("tokens", ())):
+        hint(f"The files name no secret for {counted(count, 'token')}. For another cluster, add the field secret.")
     if sum(map(len, found.values())) > OBJECTS_MAX or len(msgspec.json.encode(found)) > HttpSettings().body_bytes_max:
         warn("This is more than one apply takes. Export it in parts, with --service and --keys.")

@@ -17,7 +17,14 @@ from artemis.api.cli.apply.references import generated_variables
 from artemis.api.cli.apply.scanning import stable_scan
 from artemis.api.cli.apply.validation import INVALID, Validator, is_null
 from artemis.api.parse_limits import CHARACTERS_MAX, ParseBudget
-from artemis.api.service.declarative.definitions import OBJECTS_MAX, SECTIONS, Definition, File, label_of
+from artemis.api.service.declarative.definitions import (
+    CREDENTIAL_FIELDS,
+    OBJECTS_MAX,
+    SECTIONS,
+    Definition,
+    File,
+    label_of,
+)
 from artemis.ownership import ObjectRef
 from artemis.text_files import decode_text, env_file_warning, has_windows_line_end
 
@@ -202,7 +209,11 @@ class FileSet:
             self.errors.append(source.error("", message))
 
     def _define(self, section: str, definition: Definition, source: Source) -> None:
-        self.errors += [source.error(error.field, error.rule) for error in definition.errors()]
+        field = CREDENTIAL_FIELDS.get(type(definition))
+        if field and getattr(definition, field) is not None and field not in source.variables:
+            self.errors.append(source.error(field, "must not be in the file; name a variable, as in {env: NAME}"))
+        else:
+            self.errors += [source.error(error.field, error.rule) for error in definition.errors()]
         ref = definition.ref()
         first = self._first_sources.setdefault(ref, source)
         if first is not source:

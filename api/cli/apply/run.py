@@ -138,12 +138,14 @@ class Run:
         A request plans all of its definitions but commits one transaction, so repeating the whole set would take
         quadratic time. ``batch_size``: the number of changes in the last transaction.
         """
-        defined = [change for change in pending if change.path]
+        # A token that comes last may be the caller's own. Its change must wait for the final request.
+        last = [change for change in pending[-1:] if change.path.startswith("tokens[")]
+        defined = [change for change in pending if change.path and change not in last]
         while batch_size and defined:
             part, rest = defined[: 2 * batch_size], defined[2 * batch_size :]
             left = self._record(part, self._send_part([change.path for change in part]))
             batch_size, defined = len(part) - len(left), left + rest
-        return defined + [change for change in pending if not change.path]
+        return defined + [change for change in pending if not change.path] + last
 
     def _send_part(self, paths: Sequence[str]) -> ApplyResult:
         """Apply only the definitions at ``paths``, such as ``keys[7]``, without pruning.

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from artemis.api.service.declarative.definitions import File
+from artemis.api.service.declarative.definitions import CREDENTIAL_FIELDS, File
 
 
 def json_schema() -> dict[str, Any]:
@@ -14,5 +14,7 @@ def json_schema() -> dict[str, Any]:
     definitions = msgspec.json.schema(File)["$defs"]
     definitions["PermanentInstance"]["anyOf"] = [{"required": ["url"]}, {"required": ["ip", "port"]}]
     definitions["Key"]["oneOf"] = [{"required": ["value"]}, {"required": ["value_base64"]}]
+    for kind, field in CREDENTIAL_FIELDS.items():
+        definitions[kind.__name__]["properties"][field]["anyOf"].remove({"type": "string"})
     top = definitions.pop("File") | {"title": "artemis apply"}
     return {"$schema": "https://json-schema.org/draft/2020-12/schema", **top, "$defs": definitions}

@@ -41,8 +41,9 @@ class Validator:
                 return self.convert(value, kind.type, path)
             case inspect.UnionType():
                 options = [each for each in kind.types if not isinstance(each, inspect.NoneType)]
-                # The only union of two types is text or a reference to a secret, which is written as a mapping.
-                return self.convert(value, options[-1] if isinstance(value, dict) else options[0], path)
+                # A union of two types is text or else a list, or text or else a reference to a secret.
+                other = list if isinstance(options[-1], inspect.ListType) else dict
+                return self.convert(value, options[-1] if isinstance(value, other) else options[0], path)
             case inspect.StructType():
                 fields = self.fields(value, kind, path)
                 if fields is None or any(map(_has_error, fields.values())):
@@ -59,8 +60,8 @@ class Validator:
                 if any(map(_SURROGATE.search, value)):
                     return self._error(path, "must have names that are valid Unicode")
                 entries = {name: self.convert(each, kind.value_type, (*path, name)) for name, each in value.items()}
-                is_valid = self._has_length(len(value), kind, path, "entries") and INVALID not in entries.values()
-                return entries if is_valid else INVALID
+                has_length = self._has_length(len(value), kind, path, "entries")
+                return entries if has_length and not any(map(_has_error, entries.values())) else INVALID
             case _:
                 return self._scalar(value, kind, path)
 

@@ -25,8 +25,9 @@ async def apply(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     call = call_context(request, options)
     body = decode_body((await request.read_json(deps.settings.body_bytes_max, OBJECTS_MAX)).content, ApplyRequest)
     by = deps.layer.traffic.author(call, body.by, body.reason or f"apply of the set {body.set}", "apply")
-    is_admin = deps.layer.authorizer.is_admin(credentials_of(request.scope))
-    result = await deps.layer.apply.apply(call, body, by, is_admin=is_admin)
+    authorizer, credentials = deps.layer.authorizer, credentials_of(request.scope)
+    admin = authorizer.identify(credentials) if authorizer.is_admin(credentials) else None
+    result = await deps.layer.apply.apply(call, body, by, admin)
     encoded = request.dialect.encode_success({"result": _verbatim(result)})
     headers = () if result.succeeded else NOT_APPLIED
     return ApiResponse(encoded, "success", deps.node.status(), deps.layer.catalog.revision, "linearizable", headers)
@@ -46,7 +47,9 @@ async def definitions(deps: Dependencies, request: DialectRequest) -> ApiRespons
         raise bad_request("after: must be the value of next in the previous page") from None
 
     async def query() -> Fields:
-        page = await deps.layer.definitions.page(request.principal, section.kind, given.get("prefix", ""), after)
+        prefix = given.get("prefix", "")
+        is_admin = deps.layer.authorizer.is_admin(credentials_of(request.scope))
+        page = await deps.layer.definitions.page(request.principal, section.kind, prefix, after, is_admin=is_admin)
         return {
             "definitions": _verbatim(page.definitions),
             "skipped": page.skipped,

@@ -145,6 +145,11 @@ class Authenticator:
         """The caller with only the permission of its address."""
         return Principal(credentials, self._policies_at(credentials.address), self._version)
 
+    def token_id_of(self, digest: bytes) -> str | None:
+        """The id of the token whose current or former secret has this digest, if any."""
+        self.version()
+        return self._by_digest[digest][0].id if digest in self._by_digest else None
+
     def has_known_issuer(self, credentials: ClientCredentials) -> bool:
         """Whether the caller presents a JWT that names a configured issuer.
 

@@ -7,29 +7,44 @@ Their docstrings and descriptions appear there.
 from __future__ import annotations
 
 import base64
+import re
 from collections.abc import Iterator
+from contextlib import suppress
+from datetime import datetime
 from typing import Annotated, Literal, NamedTuple
 from urllib.parse import urlsplit
 
 from msgspec import Meta, Struct
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
+from artemis.api.config.addresses import NAME, NAME_RULE
 from artemis.api.config.settings import SERVICE_ID_CHARACTERS_MAX
+from artemis.api.service.access.jwts import JWT_BYTES_MAX, URL_CHARACTERS_MAX, is_jwt
 from artemis.api.service.checks.specs import CheckSpec
 from artemis.api.service.coordination import limits
 from artemis.api.service.endpoints import PORT_MAX, address_of, parse_host
+from artemis.api.service.identity.issuers import CA_CHARACTERS_MAX, require_no_credentials
+from artemis.api.service.identity.jwks import parse_jwks_text
+from artemis.api.service.identity.prefixes import parse_prefix
+from artemis.api.service.identity.tokens import CLAIMS_MAX, validate_token
 from artemis.api.service.teams.validation import FIELD_NAMES_MAX, validated_team
+from artemis.auth import issuers as auth_issuers
+from artemis.auth.tokens import ExtendedToken
 from artemis.errors import InvalidInput
 from artemis.health import definitions as health
 from artemis.model import Instance, canonical
 from artemis.ownership import Kind, ObjectRef
 from artemis.regions.commands import POLICY_REGIONS_MAX
 from artemis.teams import model as teams
+from artemis.text_files import parse_token
 from artemis.weights import CANARY, WEIGHT_MAX
 
 OBJECTS_MAX = 5_000
 """Most objects in one set, which is a named group of files that are applied together."""
 GROUPS_MAX = 100
+SECRET_CHARACTERS = range(32, 1_025)
+"""The cluster stores a fast hash of a token's secret, which protects only a long one."""
+TOKEN_LISTS = ("services", "exact_services", "read_services", "read_keys", "write_keys", "locks")
 
 Id = Annotated[str, Meta(pattern=r"\S", max_length=SERVICE_ID_CHARACTERS_MAX)]
 SetName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._/-]*$", max_length=100)]
@@ -273,7 +288,146 @@ class Team(_Definition, frozen=True, kw_only=True):
             yield exc
 
 
-Definition = PermanentInstance | Rule | Primary | FailoverPolicy | Key | Team
+_Text = Annotated[str, Meta(min_length=1, max_length=1_024)]
+_Url = Annotated[str, Meta(pattern=r"^[!-~]+$", max_length=URL_CHARACTERS_MAX)]
+_Pem = Annotated[str, Meta(max_length=CA_CHARACTERS_MAX)]
+_Limits = Annotated[list[Annotated[str, Meta(min_length=1, max_length=1_025)]], Meta(max_length=100)]
+
+
+class Issuer(_Definition, frozen=True, kw_only=True):
+    """An identity provider whose JWTs the cluster accepts. It requires the `admin` permission."""
+
+    name: Annotated[str, _about("Its name.")]
+    url: Annotated[_Url, _about("The claim `iss`, and the base of the discovery document.")]
+    audiences: Annotated[
+        list[_Text], Meta(min_length=1, max_length=16), _about("The claim `aud` must contain one of these.")
+    ]
+    name_claim: Annotated[_Text, _about("The claim that names the caller.")] = "sub"
+    jwks_url: Annotated[_Url | None, _about("Fetch the keys here, without discovery.")] = None
+    ca: Annotated[_Pem | None, _about("The CA of the provider's certificate, as PEM. Default: the system's.")] = None
+    bearer: Annotated[str | Secret | None, _about("A token with which the members fetch the keys.")] = None
+    jwks: Annotated[str | None, _about("Fixed public keys, as the JSON text of a JWKS. Nothing is fetched.")] = None
+
+    def ref(self) -> ObjectRef:
+        return ObjectRef("issuer", name=self.name)
+
+    def to_issuer(self) -> auth_issuers.Issuer:
+        """The issuer to store, without fetched keys or an unresolved bearer. Raises ``InvalidInput``."""
+        _require_name(self.name)
+        require_no_credentials(self.url)
+        source: auth_issuers.KeySource | None = None
+        keys: tuple[auth_issuers.SigningKey, ...] = ()
+        if self.jwks is None:
+            bearer = _parse_secret("bearer", self.bearer, range(1, JWT_BYTES_MAX + 1))
+            source = auth_issuers.KeySource(self.jwks_url, self.ca, bearer)
+        elif (self.jwks_url, self.ca, self.bearer) != (None, None, None):
+            raise InvalidInput("jwks", "cannot be combined with jwks_url, ca or bearer")
+        else:
+            try:
+                keys = parse_jwks_text(self.jwks)
+            except ValueError as exc:
+                raise InvalidInput("jwks", str(exc)) from None
+        return auth_issuers.Issuer(self.name, self.url, tuple(self.audiences), self.name_claim, source, keys)
+
+    def errors(self) -> Iterator[InvalidInput]:
+        try:
+            self.to_issuer()
+        except InvalidInput as exc:
+            yield exc
+
+
+class Token(_Definition, frozen=True, kw_only=True):
+    """An access token. It requires the `admin` permission. Each prefix must end in one of `/ - _ . :` or in `*`."""
+
+    name: Annotated[str, _about("Its name.")]
+    right: Annotated[
+        Literal["none", "read", "register", "operate", "admin"], _about("Its permission for services.")
+    ] = "none"
+    services: Annotated[_Limits, _about("Limits `register` or `operate` to services with these prefixes.")] = []
+    exact_services: Annotated[_Limits, _about("Like `services`, with whole ids. Without both: all services.")] = []
+    read_services: Annotated[_Limits, _about("Limits reads to these prefixes and its own services.")] = []
+    read_keys: Annotated[_Limits, _about("Prefixes of the keys that it may read; `*` for all.")] = []
+    write_keys: Annotated[_Limits, _about("Prefixes of the keys that it may read and write.")] = []
+    locks: Annotated[_Limits, _about("Prefixes of the locks that it may hold.")] = []
+    ends_at: Annotated[str | None, _about("When it expires, such as `2030-01-31T00:00:00Z`. Default: never.")] = None
+    secret: Annotated[str | Secret | None, _about("The secret that its clients send. Default: the stored one.")] = None
+    certificate: Annotated[bool, _about("Its clients present a certificate with its name instead.")] = False
+    issuer: Annotated[str | None, _about("Its clients present a JWT of this issuer instead.")] = None
+    claims: Annotated[
+        dict[str, _Text | list[_Text]], Meta(max_length=CLAIMS_MAX), _about("The JWT must have all these values.")
+    ] = {}
+
+    def ref(self) -> ObjectRef:
+        return ObjectRef("token", name=self.name)
+
+    def to_token(self) -> ExtendedToken:
+        """The token to store, without its secret. Raises ``InvalidInput``."""
+        _require_name(self.name)
+        claims: list[tuple[str, str]] = []
+        for name, given in self.claims.items():
+            values = [given] if isinstance(given, str) else given
+            if not values or not 0 < len(name) <= 1_024:
+                raise InvalidInput("claims", "each needs a value, and a name of 1 to 1024 characters")
+            claims += [(name, value) for value in values]
+        token = ExtendedToken(self.name, b"", self.right, ends_at_ms=self._ends_at_ms(), issuer=self.issuer)
+        lists = {field: self._stored_list(field) for field in TOKEN_LISTS}
+        token = replace(token, claims=tuple(dict.fromkeys(claims)), **lists)
+        validate_token(token)
+        return token
+
+    def _stored_list(self, field: str) -> tuple[str, ...]:
+        values = []
+        for position, value in enumerate(getattr(self, field)):
+            try:
+                if field != "exact_services":
+                    value = parse_prefix(value, "exact_services" if field == "services" else "")
+                if field.endswith("services") and not (value := canonical(value)):
+                    raise ValueError("must be a prefix; for all services, leave out the field")
+            except ValueError as exc:
+                raise InvalidInput(f"{field}[{position}]", str(exc)) from None
+            values.append(value)
+        return tuple(dict.fromkeys(values))
+
+    def _ends_at_ms(self) -> int | None:
+        if self.ends_at is None:
+            return None
+        with suppress(ValueError):
+            at = datetime.fromisoformat(self.ends_at)
+            if at.tzinfo is not None and at.timestamp() >= 1:
+                return round(at.timestamp() * 1000)
+        raise InvalidInput("ends_at", "must be a time after 1970 with its zone, such as 2030-01-31T00:00:00Z")
+
+    def errors(self) -> Iterator[InvalidInput]:
+        proofs = [name for name in ("secret", "certificate", "issuer") if getattr(self, name) not in (None, False)]
+        if len(proofs) > 1:
+            yield InvalidInput(proofs[0], f"cannot be combined with {proofs[1]}")
+        try:
+            self.to_token()
+            if is_jwt((_parse_secret("secret", self.secret, SECRET_CHARACTERS) or "").encode()):
+                yield InvalidInput("secret", "has the form of a JWT, and would be verified as one; leave out the dots")
+        except InvalidInput as exc:
+            yield exc
+
+
+def _require_name(name: str) -> None:
+    if not re.fullmatch(NAME, name):
+        raise InvalidInput("name", f"must be {NAME_RULE}")
+
+
+def _parse_secret(field: str, value: str | Secret | None, lengths: range) -> str | None:
+    """A resolved secret as clients send it, or else None. Raises ``InvalidInput``, which does not quote it."""
+    if not isinstance(value, str):
+        return None
+    try:
+        secret = parse_token(value)
+    except ValueError as exc:
+        raise InvalidInput(field, str(exc)) from None
+    if len(secret) not in lengths:
+        raise InvalidInput(field, f"must have {lengths[0]} to {lengths[-1]} characters")
+    return secret
+
+
+Definition = PermanentInstance | Rule | Primary | FailoverPolicy | Key | Team | Issuer | Token
 """Each has ``ref``, its identity, and ``errors``, the violations of rules that its type cannot express."""
 
 
@@ -286,6 +440,8 @@ class Objects(_Definition, frozen=True, kw_only=True):
     failover: Annotated[list[FailoverPolicy], _about("Failover policies.")] = []
     keys: Annotated[list[Key], _about("Keys.")] = []
     teams: Annotated[list[Team], _about("Teams.")] = []
+    issuers: Annotated[list[Issuer], Meta(max_length=auth_issuers.ISSUERS_MAX), _about("Issuers of JWTs.")] = []
+    tokens: Annotated[list[Token], _about("Access tokens.")] = []
 
 
 class File(Objects, frozen=True, kw_only=True, rename={"schema": "$schema"}):
@@ -309,7 +465,11 @@ SECTIONS = {
     "failover": Section("failover", FailoverPolicy),
     "keys": Section("key", Key),
     "teams": Section("team", Team),
+    "issuers": Section("issuer", Issuer),
+    "tokens": Section("token", Token),
 }
+CREDENTIAL_FIELDS: dict[type, str] = {Issuer: "bearer", Token: "secret"}
+"""The fields that a file may fill only from a variable. They are text in a request, once the variable is resolved."""
 
 
 def has_valid_address(url: str | None) -> bool:

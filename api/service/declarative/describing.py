@@ -5,7 +5,8 @@ from __future__ import annotations
 import base64
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import NamedTuple
 from zlib import crc32
 
 import msgspec
@@ -16,12 +17,14 @@ from artemis.api.service.declarative.definitions import (
     Definition,
     FailoverPolicy,
     Group,
+    Issuer,
     Key,
     PermanentInstance,
     Primary,
     Rule,
     Secret,
     Team,
+    Token,
     address_in,
     has_valid_address,
 )
@@ -34,6 +37,7 @@ from artemis.keys.model import KeyEntry
 from artemis.management.model import GroupKey, RouteRule
 from artemis.management.routes import fixed_weight
 from artemis.model import Instance, Record, canonical
+from artemis.part import Command
 from artemis.regions.failover import Policy
 from artemis.teams import model as teams
 from artemis.weights import CANARY, WEIGHT_MAX, WeightedGroup, weights_by_name
@@ -50,7 +54,7 @@ _DEFAULTS: dict[type, dict[str, object]] = {
         field.name: field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
         for field in msgspec.structs.fields(kind)
     }
-    for kind in (PermanentInstance, Check, Secret, Rule, Group, Primary, FailoverPolicy, Key, Team)
+    for kind in (PermanentInstance, Check, Secret, Rule, Group, Primary, FailoverPolicy, Key, Team, Issuer, Token)
 }
 
 
@@ -60,6 +64,17 @@ class FieldChange(msgspec.Struct, frozen=True):
     field: str
     old: str | None
     new: str | None
+
+
+class Comparison(NamedTuple):
+    """How an object differs from its definition."""
+
+    step: Command | None = None
+    """The command that makes the object match its definition. None if it already matches."""
+    fields: Sequence[FieldChange] = ()
+    warnings: Sequence[str] = ()
+    credentials: Mapping[str, str] = {}
+    """Additional variables to record for check URLs that contain a password (``FilledChecks.credentials``)."""
 
 
 def foreign_protocol(record: Record) -> str | None:
@@ -148,6 +163,11 @@ def key_without_secret(entry: KeyEntry, secrets: StoredSecrets) -> Key:
 def key_reference(key: str) -> Secret:
     """The variable that is generated for the value of a key."""
     return _variable("KEY", key)
+
+
+def bearer_reference(issuer_name: str) -> Secret:
+    """The variable that is generated for the bearer token of an issuer."""
+    return _variable("ISSUER", issuer_name, "bearer")
 
 
 def url_reference(instance: PermanentInstance, number: int) -> Secret:

@@ -6,10 +6,12 @@ from collections.abc import AsyncGenerator, Iterator, Sequence
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.principal import Principal
 from artemis.api.service.access.read_limits import may_read
+from artemis.api.service.declarative.access import describe_issuer, describe_token
 from artemis.api.service.declarative.definitions import (
     GROUPS_MAX,
     Definition,
@@ -20,6 +22,7 @@ from artemis.api.service.declarative.definitions import (
 )
 from artemis.api.service.declarative.describing import (
     as_written,
+    bearer_reference,
     describe_entry,
     describe_instance,
     describe_policy,
@@ -41,7 +44,7 @@ from artemis.management.model import RouteRule
 from artemis.management.routes import WEIGHTED, is_active
 from artemis.management.routing import Routing, ScopedName
 from artemis.model import canonical
-from artemis.ownership import Kind, ObjectRef
+from artemis.ownership import ACCESS_KINDS, Kind, ObjectRef
 from artemis.registry import Registry
 from artemis.teams.model import Team
 
@@ -84,10 +87,13 @@ class DefinitionReads:
         self._authorizer = authorizer
         self._home_region = home_region
 
-    async def page(self, principal: Principal | None, kind: Kind, prefix: str, after: ObjectRef) -> ExportPage:
+    async def page(
+        self, principal: Principal | None, kind: Kind, prefix: str, after: ObjectRef, *, is_admin: bool
+    ) -> ExportPage:
         """The objects of one kind after ``after``, whose service id or name starts with ``prefix``.
 
-        A token gets only the services to which it is limited, and the keys that it may read.
+        A token gets only the services to which it is limited, and the keys that it may read. Only an admin gets
+        tokens and issuers.
         """
         registry = self._node.registry
         page, size, slicer = ExportPage([], [], [], [], None), 0, Slicer(HEAVY_BATCH_SIZE)
@@ -96,6 +102,11 @@ class DefinitionReads:
             if not after.name and not prefix.startswith(readable):
                 page.skipped.append("any keys that this token may not read")
             rows = self._keys(registry, prefix, readable, after)
+        elif kind in ACCESS_KINDS:
+            names = list(registry.issuers.by_name) if kind == "issuer" else [token.id for token in registry.tokens]
+            if not is_admin:
+                return page._replace(skipped=[f"the {kind}s, which require the admin permission"] if names else [])
+            rows = _access(registry, kind, sorted(n for n in names if n > after.name and n.startswith(prefix)))
         elif kind == "team":
             # A token that is limited to some services exports only those, and no team belongs to a service.
             teams = list(registry.teams.by_name.values()) if self._authorizer.scope_of(principal) is None else []
@@ -131,8 +142,10 @@ class DefinitionReads:
         return page
 
     def _hidden_values(self, registry: Registry, ref: ObjectRef, definition: Definition) -> Iterator[HiddenValue]:
-        """The stored values of a definition's secrets, except headers and URLs with a query, which no API reveals."""
-        if not any(isinstance(value, Secret) for _, value in secret_capable_fields(definition)):
+        """The stored values of a definition's secrets, except those that no API reveals, such as headers."""
+        if ref.kind in ACCESS_KINDS or not any(
+            isinstance(value, Secret) for _, value in secret_capable_fields(definition)
+        ):
             return
         secrets = stored_secrets(ref, registry)
         variables = secrets.variables if secrets.is_current else {}
@@ -220,6 +233,27 @@ async def _teams(
             if visible is not None:
                 found = describe_team(team) if visible == team else "it has names that this token may not read"
                 yield ObjectRef("team", name=team.name), found
+
+
+async def _access(registry: Registry, kind: Kind, names: Sequence[str]) -> AsyncGenerator[Row, None]:
+    """Issuers or tokens. A secret becomes a reference to the variable from which it was applied."""
+    for name in names:
+        ref = ObjectRef(kind, name=name)
+        references = {field: Secret(env=env) for field, env in stored_secrets(ref, registry).variables.items()}
+        if kind == "issuer" and (issuer := registry.issuers.by_name.get(name)) is not None:
+            has_bearer = issuer.source is not None and issuer.source.bearer is not None
+            bearer = references.get("bearer", bearer_reference(name)) if has_bearer else None
+            yield ref, replace(describe_issuer(issuer), bearer=bearer)
+        elif kind == "token" and (token := registry.tokens.get(name)) is not None:
+            if token.right == "export":
+                yield ref, "it belongs to artemis region export"
+                continue
+            definition = replace(
+                describe_token(token.extended()), secret=references.get("secret") if token.digest else None
+            )
+            # An earlier version may have accepted limits that are refused today.
+            error = next(definition.errors(), None)
+            yield ref, definition if error is None else error.message
 
 
 def _service_ids(registry: Registry, kind: Kind) -> Sequence[str]:

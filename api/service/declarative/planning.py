@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import asdict, replace
@@ -11,18 +10,23 @@ from msgspec.structs import asdict, replace
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.principal import Principal
 from artemis.api.service.access.read_limits import may_read
+from artemis.api.service.clock import WallClock
 from artemis.api.service.coordination.keys import KeyService
+from artemis.api.service.declarative.access import AccessPlanner
 from artemis.api.service.declarative.definitions import (
     Definition,
     FailoverPolicy,
+    Issuer,
     Key,
     PermanentInstance,
     Primary,
     Rule,
     Secret,
     Team,
+    Token,
 )
 from artemis.api.service.declarative.describing import (
+    Comparison,
     FieldChange,
     describe_entry,
     describe_instance,
@@ -42,6 +46,7 @@ from artemis.api.service.declarative.variables import (
     unset_variables,
 )
 from artemis.api.service.errors import PermissionDenied, Rejected
+from artemis.api.service.identity.issuers import IssuerService
 from artemis.api.service.regions.failover import FailoverService
 from artemis.api.service.registration.input_warnings import value_warnings
 from artemis.api.service.registration.service import RegistrationService
@@ -54,6 +59,7 @@ from artemis.api.service.traffic.rollbacks import Rollbacks
 from artemis.api.service.traffic.rule_plans import Planner, drains, nonzero
 from artemis.api.service.traffic.rules import STAGED_WEIGHTS, RuleService, keeping_out
 from artemis.api.service.validation import Extras, InstanceSpec, ItemFailure, WritePolicy, WriteValidator
+from artemis.auth.tokens import DeleteToken
 from artemis.catalog.alarms import node_name_of
 from artemis.catalog.commands import Unregister
 from artemis.coordination.commands import SetElection
@@ -66,7 +72,7 @@ from artemis.management.edits import DeleteRule, Manage
 from artemis.management.model import Author, GroupKey, RouteRule
 from artemis.management.routing import ScopedName
 from artemis.model import Instance, InstanceKey, canonical
-from artemis.ownership import ObjectRef
+from artemis.ownership import ACCESS_KINDS, ObjectRef
 from artemis.part import Command
 from artemis.regions.commands import ALL_SERVICES, SetFailover
 from artemis.registry import Registry
@@ -87,17 +93,8 @@ class Services(NamedTuple):
     keys: KeyService
     hiding_nodes: HidingNodes
     teams: TeamService
-
-
-class Comparison(NamedTuple):
-    """How an object differs from its definition."""
-
-    step: Command | None = None
-    """The command that makes the object match its definition. None if it already matches."""
-    fields: Sequence[FieldChange] = ()
-    warnings: Sequence[str] = ()
-    credentials: Mapping[str, str] = {}
-    """Additional variables to record for check URLs that contain a password (``FilledChecks.credentials``)."""
+    issuers: IssuerService
+    clock: WallClock
 
 
 class ObjectPlanner:
@@ -109,13 +106,14 @@ class ObjectPlanner:
         registry: Registry,
         principal: Principal | None,
         by: Author,
+        access: AccessPlanner | None,
         *,
-        is_admin: bool,
         force: bool,
     ) -> None:
-        """``is_admin`` is known in every access mode, unlike ``principal``. ``force`` discards staged weights."""
+        """``access`` is None unless the caller is an admin. ``force`` discards staged weights."""
         self._force = force
-        self._is_admin = is_admin
+        self._access = access
+        self._is_admin = access is not None
         self._teams = services.teams.visibility(principal)
         self._services = services
         self._registry = registry
@@ -143,9 +141,9 @@ class ObjectPlanner:
         authorizer, principal = self._services.authorizer, self._principal
         if ref.kind == "key":
             self._services.keys.authorize(principal, "write-keys", ref.name)
-        elif ref.kind == "team":
+        elif ref.kind in ("team", *ACCESS_KINDS):
             if not self._is_admin:
-                raise PermissionDenied(f"changing the team {shown(ref.name)} requires the admin permission")
+                raise PermissionDenied(f"changing the {ref.kind} {shown(ref.name)} requires the admin permission")
         elif denial := authorizer.permission_denial(principal, "operate", "apply anything but keys", None):
             raise PermissionDenied(denial)
         elif ref.kind == "failover" and ref.service_id == ALL_SERVICES:
@@ -158,12 +156,18 @@ class ObjectPlanner:
         authorizer = self._services.authorizer
         if ref.kind == "key":
             return ref.name.startswith(authorizer.visible_prefixes(self._principal, "read-keys"))
+        if ref.kind in ACCESS_KINDS:
+            return self._is_admin
         if not authorizer.may_read_services(self._principal):
             return False
         if ref.kind == "team":
             team = self._registry.teams.by_name.get(ref.name)
             return team is not None and self._teams.of(team) is not None
         return may_read(authorizer.read_scope(self._principal), ref.service_id)
+
+    def is_in_use(self, ref: ObjectRef) -> bool:
+        """Whether this is the token or the issuer that admits the caller."""
+        return self._access is not None and self._access.is_in_use(ref)
 
     def is_only_verified(self, definition: Definition, ref: ObjectRef) -> bool:
         """Whether this is an unchanged team that the caller may read completely, but not change.
@@ -190,6 +194,12 @@ class ObjectPlanner:
                 return self._key(definition, ref)
             case Team():
                 return self._team(definition)
+            case Issuer():
+                assert self._access is not None
+                return await self._access.issuer(definition)
+            case Token():
+                assert self._access is not None
+                return self._access.token(definition)
 
     async def removal(self, ref: ObjectRef) -> Command:
         """The step that deletes an object."""
@@ -207,6 +217,11 @@ class ObjectPlanner:
                 return WriteKeys((DeleteKey(ref.name),))
             case "team":
                 return EditTeams(deletions=(ref.name,))
+            case "issuer":
+                assert self._access is not None
+                return self._access.issuer_removal(ref.name)
+            case "token":
+                return DeleteToken(ref.name)
 
     def _instance(self, definition: PermanentInstance, ref: ObjectRef) -> Comparison:
         registry, validator = self._registry, self._services.validator

@@ -17,14 +17,17 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+from artemis import formats
+from artemis.api.service.access.principal import Principal
 from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.coordination.limits import TRANSACTION_BYTES_MAX
 from artemis.api.service.coordination.views import Undoable
+from artemis.api.service.declarative.access import AccessPlanner
 from artemis.api.service.declarative.definitions import OBJECTS_MAX, SECTIONS, Definition, Objects, SetName, label_of
-from artemis.api.service.declarative.describing import FieldChange
-from artemis.api.service.declarative.planning import Comparison, ObjectPlanner, Services
+from artemis.api.service.declarative.describing import Comparison, FieldChange
+from artemis.api.service.declarative.planning import ObjectPlanner, Services
 from artemis.api.service.declarative.variables import secret_capable_fields, stored_secrets, unset_variables
-from artemis.api.service.errors import PermissionDenied, Rejected
+from artemis.api.service.errors import PermissionDenied, Rejected, StateConflict
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, INSTANCE_BYTES, MEDIUM_BATCH_SIZE, Slicer, slices
 from artemis.api.service.teams.usage import gives_names_back, share_warning
@@ -33,6 +36,8 @@ from artemis.api.service.traffic.edit_limits import WRITTEN_BYTES_MAX, written_b
 from artemis.api.service.writes.commit import ATTEMPTS_MAX, Outdated, commit, optimistic, update
 from artemis.api.service.writes.refusals import error_for
 from artemis.api.service.writes.retries import earlier_result, idempotency_key
+from artemis.api.service.writes.token_creation import unchanged
+from artemis.auth.tokens import PutToken
 from artemis.deduplication import RequestId
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from artemis.keys.model import WriteKeys
@@ -41,6 +46,7 @@ from artemis.management.model import Author
 from artemis.outcomes import KeysWritten, RefusalReason, Refused, Transacted
 from artemis.ownership import (
     ABSENT,
+    ACCESS_KINDS,
     GenerationIs,
     ObjectIs,
     ObjectRef,
@@ -60,6 +66,9 @@ _OVERHEAD_BYTES = 1_024
 """An upper bound on the encoded size of a transaction without its operations."""
 _OBSOLETE_ORIGINS_MAX = 100
 """Most origins of deleted objects that one apply removes."""
+_TOKENS_PER_WORK = 50
+"""Each write of a token copies the table of all tokens. Copying this many counts as one unit of work."""
+_NEEDS_UPGRADE = "tokens and issuers in files require that all members run 0.10.0 or later, without upgrade_hold"
 
 
 class ApplyRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -75,7 +84,7 @@ class ApplyRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     variables: dict[str, Annotated[str, Meta(max_length=255)]] | UnsetType = UNSET
     """The variables that the client has resolved, by paths such as ``keys[0].value``."""
     force: bool | UnsetType = UNSET
-    """Discard the staged weights of the rules that change."""
+    """Discard the staged weights of the rules that change, and lift the refusals for tokens and issuers."""
 
 
 class Problem(Struct, frozen=True):
@@ -154,6 +163,7 @@ class _Plan:
         self._slicer = Slicer(HEAVY_BATCH_SIZE // 4)
         self._defined: dict[ObjectRef, str] = {}
         self._generation = self._ownership.generation
+        self._tokens = registry.tokens
         self.operations: list[_Operation] = []
         self.result = ApplyResult()
 
@@ -165,17 +175,21 @@ class _Plan:
                 try:
                     if not errors:
                         await self._define(definition, path)
-                except (InvalidInput, PermissionDenied, Rejected) as exc:
+                except (InvalidInput, PermissionDenied, Rejected, StateConflict) as exc:
                     errors.append(exc)
                 self.result.problems += [_problem(path, error) for error in errors]
                 await self._slicer.spend(1 + len(msgspec.json.encode(definition)) // (4 * INSTANCE_BYTES))
         if not self.result.problems:
-            await self._review_undefined()
+            try:
+                await self._review_undefined()
+            except Rejected as exc:
+                self.result.problems.append(_problem("", exc))
         if not self.result.problems and self._request.prune:
             await self._end_undefined_shares()
         if not self.result.problems:
             await self._remove_obsolete_origins()
-            self.operations.sort(key=_order)
+            # The caller's own token comes last, because its change may end the permission for further transactions.
+            self.operations.sort(key=lambda each: (self._planner.is_in_use(each.ref), _order(each)))
             await self._check_quotas()
         self.result.succeeded = not self.result.problems
         if self.result.succeeded:
@@ -195,6 +209,14 @@ class _Plan:
         comparison = await self._planner.compare(definition, ref)
         self._check_size(comparison)
         self.result.warnings += [Problem(path, f"{label_of(ref)}: {text}") for text in comparison.warnings]
+        if ref.kind in ACCESS_KINDS and self._registry.log_format < formats.ACCESS_IN_SETS:
+            # Older members cannot record it in a set. Files that only repeat it, as an export does, still apply.
+            if comparison.step is not None:
+                raise Unavailable(f"cannot change {label_of(ref)}: {_NEEDS_UPGRADE}", definite=True)
+            if request.adopt:
+                self.result.warnings.append(Problem(path, f"{label_of(ref)} is not adopted: {_NEEDS_UPGRADE}"))
+            self.result.unchanged += 1
+            return
 
         step, owner = comparison.step, self._ownership.owners.get(ref)
         exists, is_own = version != ABSENT, owner == request.set
@@ -266,6 +288,8 @@ class _Plan:
         conditions: list[Precondition] = [ObjectIs(ref, version_of(ref, self._registry))]
         if ref.kind == "rule":  # its edits also depend on the groups of the service
             conditions.append(RoutesAre(ref.service_id, self._registry.management.routing.checksum_of(ref.service_id)))
+        elif ref.kind == "token":  # its version leaves out the secret
+            conditions.append(unchanged(ref.name, self._registry.tokens.get(ref.name)))
         return conditions
 
     def _check_size(self, comparison: Comparison) -> None:
@@ -310,6 +334,10 @@ class _Plan:
                 result.warnings.append(Problem("", text))
             if stays:
                 result.unpruned += [label] if self._planner.is_visible(ref) else []
+                continue
+            if self._planner.is_in_use(ref):
+                text = f"{label} is not pruned, because this apply uses it; prune it with another token"
+                result.warnings.append(Problem("", text))
                 continue
             operation = _Operation(ref, [ObjectIs(ref, version)], role="leave", holders=self._holders(ref))
             if version == recorded and (sharers := self._ownership.sharers.get(ref)):
@@ -411,6 +439,8 @@ class _Plan:
             size += len(msgspec.msgpack.encode((each.entry(), each.conditions, each.step)))
             if isinstance(each.step, Manage):
                 written += written_bytes(each.step, self._registry.management)
+            if each.ref.kind == "token" and each.step is not None:
+                work += (len(self._tokens) + count) // _TOKENS_PER_WORK
             if count and (work > WORK_MAX or size > TRANSACTION_BYTES_MAX or written > WRITTEN_BYTES_MAX):
                 return self.operations[:count]
         return self.operations
@@ -418,6 +448,9 @@ class _Plan:
     def is_outdated(self, operations: Sequence[_Operation] = ()) -> bool:
         """Whether another apply has changed this set, or the sets that hold the objects of these operations."""
         if self._ownership.may_have_changed(self._request.set, self._generation):
+            return True
+        # Another apply may have given the same secret to another token.
+        if self._registry.tokens is not self._tokens and any(isinstance(each.step, PutToken) for each in operations):
             return True
         return any(each.holders != self._holders(each.ref) for each in operations)
 
@@ -437,8 +470,11 @@ class ApplyService:
         self._node = node
         self._services = services
 
-    async def apply(self, call: CallContext, request: ApplyRequest, by: Author, *, is_admin: bool) -> ApplyResult:
-        """Validate, compare and commit. Problems with the definitions are returned; all other errors are raised."""
+    async def apply(self, call: CallContext, request: ApplyRequest, by: Author, admin: Principal | None) -> ApplyResult:
+        """Validate, compare and commit. Problems with the definitions are returned; all other errors are raised.
+
+        ``admin``: the caller, if it is an admin. Unlike ``call.principal``, that is known in every access mode.
+        """
         node = self._node
         call.describe = lambda: {"set": request.set, "by": request.by, "dry_run": request.dry_run}
         if sum(len(getattr(request.objects, section)) for section in SECTIONS) > OBJECTS_MAX:
@@ -448,16 +484,19 @@ class ApplyService:
         # step gets all the time that is left now.
         call.deadline = call.deadline.remaining(node)
         key = None if request.dry_run else idempotency_key(call.request_id, ("apply", msgspec.json.encode(request)))
-        return await update(node, call, lambda: self._attempt(call, request, by, key, is_admin=is_admin))
+        return await update(node, call, lambda: self._attempt(call, request, by, key, admin))
 
     async def _attempt(
-        self, call: CallContext, request: ApplyRequest, by: Author, key: RequestId | None, *, is_admin: bool
+        self, call: CallContext, request: ApplyRequest, by: Author, key: RequestId | None, admin: Principal | None
     ) -> ApplyResult:
         registry = self._node.registry
         is_replay = earlier_result(self._node, key) is not None
-        planner = ObjectPlanner(
-            self._services, registry, call.principal, by, is_admin=is_admin, force=request.force is True
-        )
+        services, force = self._services, request.force is True
+        access = None
+        if admin is not None:
+            authenticator, now_ms = services.authorizer.authenticator, services.clock.now_ms()
+            access = AccessPlanner(registry, authenticator, services.issuers, call, admin, now_ms=now_ms, force=force)
+        planner = ObjectPlanner(services, registry, call.principal, by, access, force=force)
         plan = _Plan(planner, registry, request)
         await plan.compute()
         # Planning yields, so a concurrent apply of this set may have made the plan inconsistent. A dry run tolerates
@@ -526,8 +565,8 @@ def _merged(steps: Sequence[Command]) -> Iterator[Command]:
 
 
 def _topic(ref: ObjectRef) -> tuple[str, str]:
-    if ref.kind == "team":
-        return "team", ref.name
+    if ref.kind in ("team", *ACCESS_KINDS):
+        return ref.kind, ref.name
     return ("key", ref.name.rpartition("/")[0]) if ref.kind == "key" else ("service", ref.service_id)
 
 

@@ -14,7 +14,14 @@ from msgspec.structs import replace
 
 from artemis.api.service.checks.specs import CHECK_METADATA
 from artemis.api.service.checks.targets import without_credentials
-from artemis.api.service.declarative.definitions import Check, Definition, Key, PermanentInstance, Secret
+from artemis.api.service.declarative.definitions import (
+    CREDENTIAL_FIELDS,
+    Check,
+    Definition,
+    Key,
+    PermanentInstance,
+    Secret,
+)
 from artemis.errors import InvalidInput
 from artemis.health.definitions import CheckDefinition
 from artemis.ownership import ObjectRef, Ownership, version_of
@@ -61,6 +68,8 @@ def secret_capable_fields(definition: Definition) -> Iterator[tuple[str, str | S
     """Each field of a definition that a variable may fill, with its value."""
     if isinstance(definition, Key):
         yield "value", definition.value
+    elif field := CREDENTIAL_FIELDS.get(type(definition)):
+        yield field, getattr(definition, field)
     elif isinstance(definition, PermanentInstance):
         for position, check in enumerate(definition.checks):
             for field, value in _fields_of(check):

@@ -22,6 +22,14 @@ from artemis.auth.tokens import ExtendedToken
 from artemis.errors import InvalidInput
 from artemis.outcomes import Stored
 
+CA_CHARACTERS_MAX = 64 * 1024
+
+
+def require_no_credentials(url: str) -> None:
+    """Refuse credentials in the URL of an issuer, because it is written to the audit log."""
+    if re.match(r"\w+://[^/]*@", url):
+        raise InvalidInput("url", "must not contain a user or password")
+
 
 class IssuerService:
     """Issuer administration. The methods raise ``ArtemisError``."""
@@ -44,9 +52,7 @@ class IssuerService:
         Returns the stored issuer, and whether it has replaced one. An issuer without a usable key is refused.
         ``force``: store it even if that hands tokens to another provider, or locks out clients.
         """
-        # Reject credentials in the URL, because it is written to the audit log.
-        if re.match(r"\w+://[^/]*@", issuer.url):
-            raise InvalidInput("url", "must not contain a user or password")
+        require_no_credentials(issuer.url)
         call.describe = lambda: {"issuer": issuer.name, "url": issuer.url, "audiences": issuer.audiences}
         if issuer.source is None:
             try:
@@ -54,12 +60,12 @@ class IssuerService:
             except ValueError as exc:
                 raise InvalidInput("jwks", str(exc)) from None
         else:
-            stored = await self._with_fetched_keys(call, issuer, issuer.source)
+            stored = await self.with_fetched_keys(call, issuer, issuer.source)
         key = idempotency_key(call.request_id, ("add-issuer", issuer, None if issuer.source else stored.keys))
         if not force:
             await read_barrier(self._node, call.deadline)
             if earlier_result(self._node, key) is None:
-                self._require_harmless(stored)
+                self.require_harmless(stored)
         outcome = await commit(self._node, call, PutIssuer(stored), Stored, key)
         return stored, outcome.existed
 
@@ -72,7 +78,7 @@ class IssuerService:
         require_no_other_case("issuer", name, self._node.registry.issuers.by_name)
         return False
 
-    def _require_harmless(self, issuer: Issuer) -> None:
+    def require_harmless(self, issuer: Issuer) -> None:
         """Raise ``StateConflict`` if storing ``issuer`` would change whom the existing tokens admit.
 
         New keys and a new key source pass, so that nothing delays the withdrawal of a leaked key.
@@ -96,7 +102,8 @@ class IssuerService:
                 " name, or replace it with --force"
             )
 
-    async def _with_fetched_keys(self, call: CallContext, issuer: Issuer, source: KeySource) -> Issuer:
+    async def with_fetched_keys(self, call: CallContext, issuer: Issuer, source: KeySource) -> Issuer:
+        """``issuer`` with the keys that its provider has now. Raises ``InvalidInput``."""
         if source.ca is not None:
             if "PRIVATE KEY" in source.ca:
                 raise InvalidInput("ca", "contains a private key; it must have only certificates")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 import orjson
@@ -40,6 +40,24 @@ def parse_jwks(document: object) -> tuple[SigningKey, ...]:
     if not keys:
         raise ValueError(f"has no usable signing key: {reason}")
     return tuple(sorted(keys))
+
+
+def parse_jwks_text(text: str) -> tuple[SigningKey, ...]:
+    """``parse_jwks`` for a set as JSON."""
+    try:
+        return parse_jwks(orjson.loads(text))
+    except orjson.JSONDecodeError:
+        raise ValueError("is not JSON") from None
+
+
+def jwks_text(keys: Iterable[SigningKey]) -> str:
+    """The inverse of ``parse_jwks_text``."""
+    entries = []
+    for key in keys:
+        # A key allows either the one algorithm that its JWK has named, or all those of its type.
+        algorithm = {"alg": key.algorithms[0]} if len(key.algorithms) == 1 else {}
+        entries.append({"kid": key.id, **algorithm, **orjson.loads(key.jwk)})
+    return orjson.dumps({"keys": entries}, option=orjson.OPT_INDENT_2).decode()
 
 
 def _parse_key(entry: Mapping[str, object]) -> SigningKey:

@@ -229,7 +229,7 @@ class TokenService:
             else:
                 values[name] = value
         token = replace(token, **values)
-        _validate(token)
+        validate_token(token)
         return token
 
     def _require_issuer(self, token: ExtendedToken) -> None:
@@ -241,7 +241,7 @@ def _actor_of(call: CallContext) -> Actor | None:
     return None if call.principal is None else call.principal.actor
 
 
-def _validate(token: ExtendedToken) -> None:
+def validate_token(token: ExtendedToken) -> None:
     """Raise ``InvalidInput`` if the token has an ineffective or malformed limit, invalid claims, or no permission."""
     may_write = token.right in ("register", "operate")
     for field in ("services", "exact_services"):

@@ -160,7 +160,8 @@ LAYERS = {
     ),
     SERVICE: (
         "layer",
-        "consul declarative identity mirror",
+        "declarative",
+        "consul identity mirror",
         "eureka reports",
         "events teams",
         "coordination regions traffic",
