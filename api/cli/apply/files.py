@@ -149,6 +149,7 @@ class FileSet:
             self.blank.append(file)
         documents, flaws = formats.parse(text, SUFFIXES[file.suffix.lower()], self._budget)
         self.errors += [FileError(str(file), flaw.line, _field_name(flaw.path), flaw.message) for flaw in flaws]
+        documents = list(map(_without_extensions, documents))
         defined_before = len(self.sources)
         for document in documents:
             if not is_null(document.value):  # such as after a final ---
@@ -220,6 +221,13 @@ class FileSet:
             self.errors.append(source.error("", f"{label_of(ref)} is defined twice, also in {first.place}"))
         self.sources[f"{section}[{len(self.definitions[section])}]"] = source
         self.definitions[section].append(definition)
+
+
+def _without_extensions(document: Document) -> Document:
+    """Drop the top-level fields that begin with ``x-``. YAML files keep their anchors there."""
+    if not isinstance(document.value, dict):
+        return document
+    return document._replace(value={name: each for name, each in document.value.items() if not name.startswith("x-")})
 
 
 def _by_definition(variables: Mapping[locations.Path, str]) -> dict[locations.Path, dict[str, str]]:

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import tomli_w
 import yaml
 
+from artemis.api.cli.apply.escaping import escape_hidden
 from artemis.api.cli.apply.locations import Lines, Path, json_lines, toml_lines
 from artemis.api.parse_limits import LimitExceeded, ParseBudget, check_depth
 from artemis.api.yaml_loader import YamlLoader
@@ -21,6 +22,7 @@ SUFFIXES = {".toml": "toml", ".yaml": "yaml", ".yml": "yaml", ".json": "json"}
 _TAG = "tag:yaml.org,2002:"
 _UNTAGGED = "?"
 _TOML_POSITION = re.compile(r"(.*) \(at (?:line (\d+), column \d+|end of document)\)", re.S)
+_ASCII_CONTROL = re.compile(r"[\x00-\x09\x0b-\x1f\x7f]")
 _TOML_KEY = re.compile(r"\s*(?:\[+([\w.-]+)\]+|([\w.-]+)\s*=)")
 
 
@@ -193,9 +195,9 @@ def _lowered(message: str) -> str:
 
 class _Dumper(yaml.SafeDumper):
     def represent_str(self, data: str) -> yaml.ScalarNode:
-        """Write several lines as a block, for readable commits. Escape what YAML would take for a line end."""
+        """Write several lines as a block, for readable commits. Only double quotes allow escapes."""
         style: str | None = None
-        if not data.replace("\n", "").isprintable():
+        if _ASCII_CONTROL.search(data) or escape_hidden(data) != data:
             style = '"'
         elif "\n" in data:
             style = "|"
@@ -206,10 +208,18 @@ _Dumper.add_representer(str, _Dumper.represent_str)
 
 
 def dump(value: Mapping[str, Any], format_name: str) -> str:
-    """The text of a file."""
+    """The text of a file, with escapes for the characters that a reviewer would not see."""
     if format_name == "json":
-        return json.dumps(value, indent=2, ensure_ascii=False) + "\n"
+        text = json.dumps(value, indent=2, ensure_ascii=False) + "\n"
+        return escape_hidden(text, lambda character: json.dumps(character)[1:-1])
     if format_name == "yaml":
-        return str(yaml.dump(value, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1_000))
-    # In a multi-line string, TOML cannot tell CR LF from LF.
-    return tomli_w.dumps(value, multiline_strings="\\r" not in json.dumps(value))
+        text = yaml.dump(value, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1_000)
+    else:
+        # In a multi-line string, TOML cannot tell CR LF from LF.
+        text = tomli_w.dumps(value, multiline_strings="\\r" not in json.dumps(value))
+    return escape_hidden(text, _unicode_escape)
+
+
+def _unicode_escape(character: str) -> str:
+    code = ord(character)
+    return f"\\u{code:04X}" if code <= 0xFFFF else f"\\U{code:08X}"

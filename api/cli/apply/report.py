@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from difflib import unified_diff
 
+from artemis.api.cli.apply.escaping import escape_hidden
 from artemis.api.cli.output import printable
 from artemis.api.service.declarative.describing import FieldChange
 from artemis.api.service.declarative.service import Change
@@ -17,9 +19,20 @@ _DONE = {"create": "created", "update": "updated", "adopt": "adopted", "delete":
 def change_lines(changes: Sequence[Change]) -> Iterator[str]:
     """A line for each object, followed by its fields."""
     for change in changes:
-        yield printable(f"{_MARKS[change.action]} {change.object}")
+        yield _visible(f"{_MARKS[change.action]} {change.object}")
         for field in change.fields:
-            yield from (f"    {printable(line)}" for line in _field_lines(field, is_new=change.action == "create"))
+            lines = _field_lines(field, is_new=change.action == "create")
+            if field.old and field.new and _appearance(field.old) == _appearance(field.new):
+                lines = map(printable, lines)  # only a space or a joiner differs, so escape those too
+            yield from (f"    {_visible(line)}" for line in lines)
+
+
+def _visible(line: str) -> str:
+    return escape_hidden(re.sub(r"[\x00-\x1f\x7f]", lambda found: printable(found[0]), line))
+
+
+def _appearance(text: str) -> str:
+    return "".join(filter(str.isprintable, "".join(text.split())))
 
 
 def _field_lines(change: FieldChange, *, is_new: bool) -> Iterator[str]:

@@ -16,5 +16,5 @@ def json_schema() -> dict[str, Any]:
     definitions["Key"]["oneOf"] = [{"required": ["value"]}, {"required": ["value_base64"]}]
     for kind, field in CREDENTIAL_FIELDS.items():
         definitions[kind.__name__]["properties"][field]["anyOf"].remove({"type": "string"})
-    top = definitions.pop("File") | {"title": "artemis apply"}
+    top = definitions.pop("File") | {"title": "artemis apply", "patternProperties": {"^x-": {}}}
     return {"$schema": "https://json-schema.org/draft/2020-12/schema", **top, "$defs": definitions}

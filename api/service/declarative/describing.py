@@ -49,6 +49,8 @@ HIDDEN = "(secret)"
 _IDENTITY = ("service_id", "instance_id", "name", "key")
 _HEADER = re.compile(r"checks\[\d\]\.headers\.")
 _CHECK_URL = re.compile(r"checks\[\d\]\.url")
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+"""The control characters, except tab and line feed."""
 _DEFAULTS: dict[type, dict[str, object]] = {
     kind: {
         field.name: field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
@@ -229,12 +231,12 @@ def describe_team(team: teams.Team) -> Team:
 
 
 def describe_key(key: str, value: bytes, flags: int) -> Key:
-    """The definition of a key: as text if people can edit that without damaging it, else in Base64."""
+    """The definition of a key: as text if it is UTF-8 without control characters, else in Base64."""
     try:
         text = value.decode()
     except UnicodeDecodeError:
         text = None
-    if text is not None and text.replace("\n", "").replace("\t", "").isprintable():
+    if text is not None and not _CONTROL.search(text):
         return Key(key=key, value=text, flags=flags)
     return Key(key=key, value_base64=base64.b64encode(value).decode(), flags=flags)
 
