@@ -107,7 +107,10 @@ _EXPLANATIONS = {
     RefusalReason.SECRET_UNEXPECTED: "the dialing node has a shared secret and the dialed node has none",
     RefusalReason.MEMBERS: "the two nodes are configured with different sets of member ids",
     RefusalReason.LISTENER_ID: "the address belongs to another node than the one that was dialed",
-    RefusalReason.DIALER_ID: "the dialing node is not another member of this cluster",
+    RefusalReason.DIALER_ID: (
+        "not a member: the dialed node knows no other member with the id and the certificate of the dialing node. Add"
+        " that node with artemis member add or, if it is a member, check its node_id and its certificate"
+    ),
     RefusalReason.PROOF: "the two nodes have different shared secrets, or the handshake was altered on its way",
     RefusalReason.SECOND_PROCESS: "two processes run with the node id of the dialing node",
     RefusalReason.CERTIFICATE: "the certificate does not name the node id",

@@ -83,7 +83,7 @@ class ListenerHandshake:
     def _receive_hello(self) -> bytes:
         received = self._received
         if self.names is not None and self.names.isdisjoint(self._identity.certified):
-            raise refusal(RefusalReason.CERTIFICATE, f"it names {', '.join(sorted(self.names))}, and no member")
+            raise refusal(RefusalReason.DIALER_ID, f"the certificate names {', '.join(sorted(self.names))}")
         if not MAGIC.startswith(received[: len(MAGIC)]):
             raise HandshakeRefused(RefusalReason.MALFORMED)
         if len(received) < HELLO_PREFIX.size:
@@ -100,7 +100,9 @@ class ListenerHandshake:
         if not hello.nonce[PROCESS_BYTES:].startswith(CREDENTIALS_MARK):
             raise refusal(RefusalReason.VERSION, f"{hello.dialer!r} dialed; {TOO_OLD}")
         challenge = bytes([CHALLENGE]) + self._nonce + pack_credentials(self._identity.credentials(hello.dialer))
-        check_certificate(hello.dialer, self.names and self.names & self._identity.certified)
+        check_certificate(hello.dialer, self.names)
+        if self.names is not None and hello.dialer not in self._identity.certified:
+            raise refusal(RefusalReason.DIALER_ID, f"{hello.dialer!r}")
         self._transcript = received + challenge
         self._received = b""
         return challenge

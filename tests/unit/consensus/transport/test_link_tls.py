@@ -141,7 +141,8 @@ def test_messages_of_every_size_arrive_in_order(run: Run, member: Member, secret
 @pytest.mark.parametrize(
     ("mode", "name", "days", "reason", "text"),
     [
-        ("require", "orders", 1, "certificate", "the certificate does not name the node id"),
+        ("require", "n4", 1, "dialer_id", "not a member"),
+        ("require", "n2", 1, "certificate", "the certificate does not name the node id"),
         ("require", "n1", 0, "tls", "certificate has expired"),
         ("accept", "n1", 1, "plain", "accepts only TLS connections"),
     ],
@@ -203,7 +204,7 @@ def test_a_grown_cluster_accepts_only_certificates_that_were_named(run: Run, mem
         async with Nodes("n1", "n2", tls={"n1": member("n1"), "n2": member("n2")}) as nodes:
             peer_set = PeerSet({}, frozenset({"n1"}), "grown")
             nodes.links["n1"].set_peers(peer_set)
-            await until_async(lambda: nodes.links["n2"].counters.lost["certificate"] > 0)
+            await until_async(lambda: nodes.links["n2"].counters.lost["dialer_id"] > 0)
             nodes.links["n1"].set_peers(peer_set._replace(named=frozenset({"n2"})))
             await until_async(lambda: nodes.links["n2"].connected("n1"))
 
