@@ -33,6 +33,7 @@ from artemis.api.config.tls import check_import_certificate, config_error, load_
 from artemis.api.jobs.backups import BackupSchedule
 from artemis.api.jobs.capacity import CapacityJob
 from artemis.api.jobs.checks.job import CheckJob
+from artemis.api.jobs.cluster_settings import SettingsJob
 from artemis.api.jobs.imports.job import ImportJob
 from artemis.api.jobs.imports.transport import connector
 from artemis.api.jobs.protection_log import ProtectionLog
@@ -61,7 +62,7 @@ from artemis.api.protocols.dns.consul_names import ConsulNames
 from artemis.api.protocols.dns.process import DnsProcess, DnsSockets
 from artemis.api.protocols.xds.messages import Port
 from artemis.api.protocols.xds.process import XdsProcess
-from artemis.api.reload import Reloader, cluster_settings, member_info
+from artemis.api.reload import Reloader, member_info, member_meta
 from artemis.api.server import logs, stderr, systemd
 from artemis.api.server.interpreter import GrowthCollector, tune_interpreter
 from artemis.api.server.lifecycle import EXIT_FATAL, EXIT_REMOVED, ListeningSocket, Parts, StartError, serve
@@ -131,7 +132,7 @@ def run_node(live: LiveSettings, *, rejoin: bool = False) -> int:
     config = _fit_to_file_limit(config)
     audit = _open_audit_log(config)
     reloader = Reloader(live, certificates, audit)
-    node_config = _node_config(config, live.secrets, reloader.link_tls, raft_socket, rejoin=rejoin)
+    node_config = _node_config(config, live, reloader.link_tls, raft_socket, rejoin=rejoin)
     parts = _parts(config, listeners, node_config, dns_sockets, xds_ports, audit, reloader)
     tune_interpreter()
     faulthandler.enable()  # logs a traceback when systemd's watchdog aborts a hung process
@@ -166,7 +167,7 @@ def _check_xds_address(key: str, address: Address) -> Port:
 
 def _node_config(
     config: Config,
-    secrets: Sequence[bytes],
+    live: LiveSettings,
     tls: LinkTls | None,
     raft_socket: socket.socket | None,
     *,
@@ -178,7 +179,7 @@ def _node_config(
         raft_socket=raft_socket,
         data_dir=config.data_dir,
         cluster=config.cluster_name,
-        secrets=secrets,
+        secrets=live.secrets,
         tls=tls,
         policy=StartPolicy(bootstrap=config.bootstrap, auto_rejoin=config.auto_rejoin, rejoin=rejoin),
         member=member_info(config),
@@ -188,7 +189,8 @@ def _node_config(
             election_timeout_ms_max=2 * config.election_timeout_ms,
             promotion_ms=None if config.read_replica else Timing().promotion_ms,
         ),
-        cluster_settings=cluster_settings(config),
+        meta=member_meta(config),
+        cluster_settings=live.cluster_settings,
         upgrade_hold=config.held_format,
     )
 
@@ -239,6 +241,9 @@ def _start_background_jobs(
     metrics.register(CallbackCollector(child_process_metrics, reloader.deployment.children))
     yield asyncio.ensure_future(reloader.watch_certificates())
     yield asyncio.ensure_future(reloader.watch_secrets())
+    settings = SettingsJob(node)
+    reloader.deployment.job_findings.append(settings.findings)
+    yield asyncio.ensure_future(settings.run())
     backups = None
     if config.backup.dir is not None:
         backups = BackupSchedule(node, config.backup, config.backup.dir, config.cluster_name, _now_ms)
@@ -391,7 +396,7 @@ def _start_capacity_job(
         resources,
         reloader.deployment.children,
         Random(),
-        has_expired_certificate=lambda: reloader.certificate_remaining_s() <= 0,
+        has_unusable_certificate=reloader.has_unusable_certificate,
     )
     reloader.deployment.job_findings.append(lambda: job.findings)
     metrics.register(CallbackCollector(job.metrics))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import time
 from collections.abc import Awaitable, Collection, Iterator
 
@@ -18,19 +17,12 @@ from artemis.api.jobs.checks.process import ProbingProcess
 from artemis.api.protocols.common.deployment import of_config
 from artemis.api.server import logs
 from artemis.api.service.access.audit import AuditLog
-from artemis.api.service.reports.health import HealthFinding, certificate_findings
+from artemis.api.service.reports.health import HealthFinding, expiry_findings
 from artemis.api.workers.pool import WorkerPool
-from artemis.catalog.commands import SetQuota
-from artemis.commands import ClusterSetting
-from artemis.consensus.node import ConsensusNode
+from artemis.consensus.node import ConsensusNode, MemberMeta
 from artemis.consensus.tls.certificates import Certificates
 from artemis.consensus.transport.tls import LinkTls
-from artemis.coordination.commands import SetCoordinationQuota
-from artemis.key_versions import SetKeyVersions
-from artemis.leases.part import SetProtection
-from artemis.management.edits import SetRetention
 from artemis.model import Member
-from artemis.nodes.model import SetMemberMeta
 from artemis.upgrade_hold import too_late
 
 logger = logging.getLogger(__name__)
@@ -73,7 +65,6 @@ class Reloader:
         if self._audit is not None:
             self._audit.reopen()  # first, so that invalid settings do not prevent it
         async with self._lock:
-            before = self._live.config
             certificates = self._certificates
             contexts = certificates and certificates.current
             result = await asyncio.to_thread(self._live.reload, self._reload_files)
@@ -83,7 +74,7 @@ class Reloader:
                 replaced = certificates.current is not contexts
                 result = result._replace(certificates=replaced, error=certificates.error)
             if result.changed:
-                self._apply(config, before, result.changed)
+                self._apply(config, result.changed)
             if self._node.rotation_laggards():  # a reload revokes the previous secret at once
                 self._node.reconnect(self._live.secrets)
             await self._update_workers()
@@ -144,17 +135,32 @@ class Reloader:
             self._live.secrets = secrets
             self._node.rotate_secrets(secrets)
 
-    def certificate_remaining_s(self) -> float:
-        """The time until the node's certificate or its CA expires. Infinite without TLS."""
-        if self._certificates is None:
-            return math.inf
-        return self._certificates.current.not_after - time.time()
+    def has_unusable_certificate(self) -> bool:
+        """Whether the certificate certainly keeps clients from connecting."""
+        return any(finding.severity == "critical" for finding in self.certificate_findings())
+
+    def certificate_findings(self) -> Iterator[HealthFinding]:
+        """Yield the problems of the certificate in use, and of the files that are to replace it."""
+        certificates, config = self._certificates, self._live.config
+        if certificates is None:
+            return
+        yield from expiry_findings(config.node_id, certificates.current.not_after - time.time())
+        if certificates.error is not None:
+            text = f"it has rejected its TLS files, which a restart would use or fail on: {certificates.error}"
+            yield HealthFinding("certificate-rejected", "warning", text, config.node_id)
+        if certificates.lacks_host:
+            text = f"its certificate does not name the advertised host {certificates.policy.host}"
+            # Any other address may be that of a proxy, which has a certificate of its own.
+            if config.advertise.address == config.listen.lower():
+                yield HealthFinding("certificate-name", "critical", f"{text}, so clients reject it", config.node_id)
+            else:
+                text += ", which works only if a proxy there ends TLS"
+                yield HealthFinding("certificate-proxy", "warning", text, config.node_id)
 
     def _findings(self) -> Iterator[HealthFinding]:
-        node_id = self._live.config.node_id
-        yield from certificate_findings(node_id, self.certificate_remaining_s())
+        yield from self.certificate_findings()
         for text in self._secret_warnings():
-            yield HealthFinding("secret", "warning", text, node_id)
+            yield HealthFinding("secret", "warning", text, self._live.config.node_id)
 
     def _secret_warnings(self) -> list[str]:
         warnings = [] if self._secret_error is None else [f"the next start would fail: {self._secret_error}"]
@@ -186,7 +192,7 @@ class Reloader:
         if self._certificates.policy != policy:
             raise ConfigError(self._certificates.error)
 
-    def _apply(self, config: Config, before: Config, changed: Collection[str]) -> None:
+    def _apply(self, config: Config, changed: Collection[str]) -> None:
         logs.configure(config.log_level, config.log_format)
         if self.link_tls is not None:
             self.link_tls.mode = config.tls.members
@@ -194,10 +200,7 @@ class Reloader:
             self._node.reconnect(self._live.secrets)
         if "upgrade_hold" in changed:
             self._node.set_upgrade_hold(config.held_format)
-        previous = cluster_settings(before)
-        self._node.announce_later(
-            member_info(config), [each for each in cluster_settings(config) if each not in previous]
-        )
+        self._node.announce_later(member_info(config), member_meta(config), self._live.cluster_settings)
         self._app.use(config.http)
         previous_weaknesses = set(self.deployment.weaknesses)
         self.deployment.become(of_config(config))
@@ -225,13 +228,6 @@ def member_info(config: Config) -> Member:
     )
 
 
-def cluster_settings(config: Config) -> tuple[ClusterSetting, ...]:
-    """Return the commands for the settings that are replicated to all members."""
-    return (
-        SetProtection(config.protection),
-        SetQuota(config.quota),
-        SetCoordinationQuota(config.coordination_quota),
-        SetRetention(config.operation_log),
-        SetMemberMeta(config.node_id, tuple(sorted(config.http.consul_node_meta.items()))),
-        SetKeyVersions(config.key_versions),
-    )
+def member_meta(config: Config) -> MemberMeta:
+    """Return the metadata of this member as a Consul node."""
+    return tuple(sorted(config.http.consul_node_meta.items()))

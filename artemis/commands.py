@@ -12,14 +12,8 @@ import msgspec
 
 from artemis import formats
 from artemis.auth.actor import Actor
-from artemis.catalog.commands import SetQuota
-from artemis.coordination.commands import SetCoordinationQuota
 from artemis.deduplication import RequestId
 from artemis.errors import DataDamaged
-from artemis.key_versions import SetKeyVersions
-from artemis.leases.part import SetProtection
-from artemis.management.edits import SetRetention
-from artemis.nodes.model import SetMemberMeta
 from artemis.parts import PARTS
 from artemis.transactions import Transaction
 
@@ -36,9 +30,6 @@ if TYPE_CHECKING:
     AnyCommand = Command
 else:
     AnyCommand = Union[COMMANDS]  # noqa: UP007 (msgspec needs the concrete classes to decode their tags)
-
-ClusterSetting = SetProtection | SetQuota | SetCoordinationQuota | SetRetention | SetMemberMeta | SetKeyVersions
-"""Commands that store a setting which all members must know."""
 
 
 class Proposal(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):

@@ -74,7 +74,7 @@ class KeyVersionSettings(
     key_versions_bytes: Annotated[
         int,
         Meta(ge=0, le=1 << 28),
-        "Memory for the earlier values of keys. 0 drops them all. A change on one member applies to the whole cluster.",
+        "Memory for the earlier values of keys. 0 drops them all. This setting is cluster-wide.",
     ] = 32 << 20
 
 

@@ -262,9 +262,17 @@ groups:
         annotations:
           summary: "{{ $labels.member }} has the finding {{ $labels.code }}; see artemis status"
           runbook_url: docs/troubleshooting.md#members
-      # The other warnings have rules of their own above, except for "insecure" and "upgrade-held", which follow from the settings.
+      # Members differ for a while whenever a setting is rolled out.
+      - alert: ArtemisSettingsInconsistent
+        expr: max by (job, cluster, code) (artemis_finding{code=~"settings-differ|setting-left-over"})
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "a cluster-wide setting does not follow from the members' settings ({{ $labels.code }}); see artemis status"
+          runbook_url: docs/troubleshooting.md#the-configuration-needs-attention
+      # The other warnings have rules of their own above, except for "certificate-proxy", "insecure" and "upgrade-held", which follow from the settings.
       - alert: ArtemisMemberWarning
-        expr: max by (job, cluster, code, member) (artemis_finding{code=~"clock-skew|cpu-headroom|history|issuer-keys|membership|secret|upgrade-hold-late"})
+        expr: max by (job, cluster, code, member) (artemis_finding{code=~"certificate-rejected|clock-skew|cpu-headroom|history|issuer-keys|membership|secret|upgrade-hold-late"})
         for: 1m
         labels: {severity: warning}
         annotations:

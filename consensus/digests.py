@@ -89,6 +89,8 @@ class StateDigests:
     """Returns the value for ``StateDigest.slowness``."""
     hold: int | None = None
     """The log format of this node's upgrade hold. Change it with ``set_hold``."""
+    settings: dict[str, int] | None = None
+    """The value for ``StateDigest.settings``."""
     _digests: dict[int, dict[str, int]] = field(default_factory=dict)
     """Digests by entry index and member, for the newest ``CHECKPOINTS_KEPT`` indexes."""
     _checkpoint: int = 0
@@ -229,6 +231,7 @@ class StateDigests:
             slowness=self.own_slowness(),
             unheard=tuple([peer for peer in self.peers if self.serves(peer) is None]),
             hold=None if self.hold is None else UpgradeHold(self.hold, LOG_FORMAT),
+            settings=self.settings,
         )
 
     def on_report(self, peer: str, message: StateDigest) -> None:

@@ -241,6 +241,8 @@ class StateDigest(msgspec.Struct, frozen=True, array_like=True, tag=20):
     unheard: tuple[str, ...] = ()
     """The members that the sender has not heard recently."""
     hold: UpgradeHold | None = None
+    settings: dict[str, int | bool] | None = None
+    """The cluster-wide settings that the sender sets. None from version 0.9.0."""
 
     @property
     def readable_format(self) -> int:

@@ -9,13 +9,13 @@ import socket
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from artemis.auth.actor import Actor
-from artemis.catalog.commands import SetQuota
-from artemis.commands import ClusterSetting
+from artemis.cluster_settings import setting_commands
 from artemis.consensus.engine import Engine
 from artemis.consensus.environment import Environment
 from artemis.consensus.leadership import TRANSFER_TIMEOUT_MS
@@ -29,13 +29,9 @@ from artemis.consensus.transport.address_cache import AddressCache
 from artemis.consensus.transport.settings import TransportCounters
 from artemis.consensus.transport.tcp import TcpTransport
 from artemis.consensus.transport.tls import LinkTls
-from artemis.coordination.commands import SetCoordinationQuota
 from artemis.deduplication import RequestId
 from artemis.errors import ArtemisError, Unavailable
 from artemis.evidence import Evidence
-from artemis.key_versions import SetKeyVersions
-from artemis.leases.part import SetProtection
-from artemis.management.edits import SetRetention
 from artemis.members import Announce
 from artemis.model import Member, canonical, check_encoding
 from artemis.nodes.model import SetMemberMeta
@@ -51,6 +47,8 @@ READY_POLL_SECONDS = 0.05
 
 ANNOUNCE_TIMEOUT_MS = 2000
 ANNOUNCE_EXTENSION_MS_MAX = 30_000
+
+MemberMeta = tuple[tuple[str, str], ...]
 
 
 class RegistryNode:
@@ -148,50 +146,36 @@ class RegistryNode:
         """
         self._engine.applier.copies.append(listener)
 
-    async def announce(self, member: Member, settings: Iterable[ClusterSetting] = ()) -> None:
-        """Store this node's HTTP address and the cluster-wide settings in the registry, retrying until it succeeds.
+    async def announce(self, member: Member, meta: MemberMeta = (), settings: Mapping[str, int] = {}) -> None:
+        """Store this node's HTTP address, Consul metadata and cluster-wide ``settings``, retrying until it succeeds.
 
-        Settings are sent once per start or reload. If members disagree, the last write wins.
+        Other cluster-wide settings keep their values. If members disagree, the last write wins.
         """
-        wanted: list[Announce | ClusterSetting] = [Announce(member), *settings]
         while True:
-            wanted = [command for command in wanted if not _is_applied(command, self.registry)]
             if self.status().ready:
                 try:
-                    for command in tuple(wanted):
-                        await self.propose(
-                            command, timeout_ms=ANNOUNCE_TIMEOUT_MS, extension_ms_max=ANNOUNCE_EXTENSION_MS_MAX
-                        )
-                        wanted.remove(command)
-                        if not isinstance(command, Announce):
-                            log.warning("this member changed a setting of the cluster: %s", command)
+                    await self._announce_once(member, meta, settings)
+                    self._first_announcement_pending = False
+                    return
                 except Unavailable as exc:
                     log.debug("not announced yet: %s", exc)
-                # Cleared even after a failure. Otherwise a setting that an older member does not support would keep
-                # this node in the "starting" state until that member is upgraded.
-                self._first_announcement_pending = False
-                if not wanted:
-                    return
+                    # Cleared even after a failure. Otherwise a setting that an older member does not support would keep
+                    # this node in the "starting" state until that member is upgraded.
+                    self._first_announcement_pending = False
             await asyncio.sleep(READY_POLL_SECONDS if self._first_announcement_pending else ANNOUNCE_SECONDS)
 
-
-def _is_applied(command: Announce | ClusterSetting, registry: Registry) -> bool:
-    """Whether the registry already has this address or setting."""
-    match command:
-        case Announce():
-            return registry.members.get(command.member.node_id) == command.member
-        case SetProtection():
-            return registry.protection_settings == command.protection
-        case SetQuota():
-            return registry.quota == command.quota
-        case SetCoordinationQuota():
-            return registry.sessions.quota == command.quota
-        case SetRetention():
-            return registry.management.log.bounds == command.bounds
-        case SetKeyVersions():
-            return registry.key_versions.settings == command.settings
-        case SetMemberMeta():
-            return registry.nodes.member_meta.get(canonical(command.node_id), ()) == command.meta
+    async def _announce_once(self, member: Member, meta: MemberMeta, settings: Mapping[str, int]) -> None:
+        propose = partial(self.propose, timeout_ms=ANNOUNCE_TIMEOUT_MS, extension_ms_max=ANNOUNCE_EXTENSION_MS_MAX)
+        if self.registry.members.get(member.node_id) != member:
+            await propose(Announce(member))
+        if self.registry.nodes.member_meta.get(canonical(member.node_id), ()) != meta:
+            await propose(SetMemberMeta(member.node_id, meta))
+        if settings:
+            # A command replaces a whole group of settings, so it must be made from the current values of the others.
+            await self.barrier(timeout_ms=ANNOUNCE_TIMEOUT_MS, extension_ms_max=ANNOUNCE_EXTENSION_MS_MAX)
+        for command in setting_commands(self.registry, settings):
+            await propose(command)
+            log.warning("this member changed a setting of the cluster: %s", command)
 
 
 def _completion(future: asyncio.Future[None]) -> Callable[[ArtemisError | None], None]:
@@ -232,8 +216,10 @@ class NodeConfig:
     policy: StartPolicy = field(default_factory=StartPolicy)
     timing: Timing = field(default_factory=Timing)
     limits: Limits = field(default_factory=Limits)
-    cluster_settings: tuple[ClusterSetting, ...] = ()
-    """Settings that all members must share."""
+    meta: MemberMeta = ()
+    """The metadata of this member as a Consul node."""
+    cluster_settings: Mapping[str, int] = field(default_factory=dict)
+    """The cluster-wide settings that this member sets (``artemis.cluster_settings``)."""
     upgrade_hold: int | None = None
     """The log format beyond which this node keeps the cluster from advancing."""
 
@@ -249,8 +235,8 @@ class ConsensusNode(RegistryNode):
         self._first_announcement_pending = True
         self._announcing: asyncio.Task[None] | None = None
         self._verifying: asyncio.TimerHandle | None = None
-        self._unannounced: dict[type[ClusterSetting], ClusterSetting] = {}
-        """Cluster-wide settings that the ``_announcing`` task is storing."""
+        self._unannounced: set[str] = set()
+        """The names of the cluster-wide settings that the ``_announcing`` task is storing."""
         self.queries = MemberQueries(engine.outbox.send, self._can_query)
         engine.on_query(self.queries.on_message)
 
@@ -327,7 +313,7 @@ class ConsensusNode(RegistryNode):
         on_recovered(node)
         engine.start()
         await transport.start_server()
-        node.announce_later(config.member, config.cluster_settings)
+        node.announce_later(config.member, config.meta, config.cluster_settings)
         node._verify_files_later(disk)
         return node
 
@@ -370,14 +356,42 @@ class ConsensusNode(RegistryNode):
         """Return the members that have not switched yet since ``rotate_secrets``."""
         return self._transport.rotation_laggards()
 
-    def announce_later(self, member: Member, settings: Iterable[ClusterSetting]) -> None:
-        """Announce this node's address and changed settings in the background, once the node is ready."""
+    def announce_later(self, member: Member, meta: MemberMeta = (), settings: Mapping[str, int] = {}) -> None:
+        """Announce this node in the background, once it is ready.
+
+        ``settings``: all the cluster-wide settings that it sets. Only those that are new since the last call are
+        stored, so that an unrelated reload does not undo the change of another member.
+        """
+        digests = self._engine.digests
+        former, digests.settings = digests.settings or {}, dict(settings)
+        if digests.settings != former:
+            digests.report()  # before the write, which another member would otherwise take for a lost setting
+        self._announced = member, meta
+        self._start_announcing(key for key, value in settings.items() if former.get(key) != value)
+
+    def announce_again(self, keys: Sequence[str]) -> None:
+        """Store some of the cluster-wide settings that this node sets once more, unless it is still announcing."""
+        if keys and self._announcing is not None and self._announcing.done():
+            self._start_announcing(keys)
+
+    def _start_announcing(self, keys: Iterable[str]) -> None:
         # If the previous task was still running, its settings may not be stored yet and are carried over.
         if self._announcing is not None and not self._announcing.cancel():
             self._unannounced.clear()
-        self._unannounced |= {type(setting): setting for setting in settings}
-        self._announcing = self._loop.create_task(self.announce(member, tuple(self._unannounced.values())))
+        self._unannounced.update(keys)
+        own = self._engine.digests.settings or {}
+        settings = {key: value for key, value in own.items() if key in self._unannounced}
+        self._announcing = self._loop.create_task(self.announce(*self._announced, settings))
         self._announcing.add_done_callback(_log_failure)
+
+    def member_settings(self) -> dict[str, dict[str, int] | None]:
+        """Return the cluster-wide settings that each member sets; None for one that does not report them."""
+        digests = self._engine.digests
+        found = {digests.node_id: digests.settings}
+        for peer in digests.peers:
+            report = digests.last_report(peer)
+            found[peer] = None if report is None else report.settings
+        return found
 
     async def close(self) -> None:
         """Transfer leadership, fail pending requests, and close files and connections."""

@@ -18,6 +18,7 @@ from artemis.api.config.settings import Config
 from artemis.api.config.table import ENV_PREFIX, ConfigError, ExplicitValue, build_struct, flatten, quote, settings
 from artemis.api.file_reading import read_file
 from artemis.api.parse_limits import ParseBudget
+from artemis.cluster_settings import DEFAULT_SETTINGS
 from artemis.text_files import decode_text, env_file_warning
 
 
@@ -249,6 +250,11 @@ class LiveSettings:
         check_data_dir(self._given)
         self.secrets = read_secrets(self.config)
 
+    @property
+    def cluster_settings(self) -> dict[str, int]:
+        """The cluster-wide settings that are set explicitly. The defaults of a member must not reset the others."""
+        return {key: item.value for key, item in self._given.items() if key in DEFAULT_SETTINGS}
+
     def reload(self, validate: Callable[[Config], None] = lambda _: None) -> ReloadResult:
         """Apply the settings that can change while the node runs.
 
@@ -266,7 +272,9 @@ class LiveSettings:
         secrets = read_secrets(config)
         validate(config)
         before, now = flatten(self.config), flatten(config)
-        changed = [key for key, value in now.items() if value != before[key]]
+        # Writing the default of a cluster-wide setting is a change too: it is how the cluster returns to that value.
+        set_or_unset = (self._given.keys() ^ effective.keys()) & DEFAULT_SETTINGS.keys()
+        changed = [key for key, value in now.items() if value != before[key] or key in set_or_unset]
         if secrets != self.secrets and "secret_file" not in changed:
             changed.append("secret_file")
         self._given, self.config, self.secrets = effective, config, secrets

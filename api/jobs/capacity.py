@@ -106,7 +106,7 @@ class CapacityJob:
         rng: Random,
         clock: Callable[[], float] = time.monotonic,
         *,
-        has_expired_certificate: Callable[[], bool] = lambda: False,
+        has_unusable_certificate: Callable[[], bool] = lambda: False,
     ) -> None:
         self._node = node
         self._node_id = node.status().node_id
@@ -121,7 +121,7 @@ class CapacityJob:
         self._projections: list[Projection] = []
         self._request: MoveRequest | None = None
         self._moved = 0
-        self._has_expired_certificate = has_expired_certificate
+        self._has_unusable_certificate = has_unusable_certificate
         self._cpu = CpuUsage()
         self._slow_members = SlowMembers()
         self._findings: list[HealthFinding] = []
@@ -146,7 +146,7 @@ class CapacityJob:
         status = self._node.status()
         self._cpu.on_sample(pressures)
         self._slow_members.on_sample(status)
-        self._is_serving = is_current(status) and not has_workers_down and not self._has_expired_certificate()
+        self._is_serving = is_current(status) and not has_workers_down and not self._has_unusable_certificate()
         if not self._is_serving:
             self._last_not_serving = self._clock()
 

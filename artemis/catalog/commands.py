@@ -118,8 +118,7 @@ class Quota(
         int,
         Meta(ge=1, le=10_000_000),
         "Maximum number of instances. Once a quota is reached, new instances are refused; renewals and removals "
-        "continue. The cluster"
-        " uses the quotas of the member that started last.",
+        "continue. Quotas are cluster-wide settings.",
     ] = 500_000
     bytes: Annotated[int, Meta(ge=1, le=1 << 40), "Maximum total size of all instances."] = 256 * 1024 * 1024
     instance_bytes: Annotated[

@@ -57,8 +57,7 @@ class ProtectionSettings(
 
     enabled: Annotated[
         bool,
-        "Keep overdue leases when too many would expire at once. The cluster uses the protection settings of the member"
-        " that started last.",
+        "Keep overdue leases when too many would expire at once. The protection settings are cluster-wide.",
     ] = True
     # 100 disables protection in effect.
     share_percent: Annotated[

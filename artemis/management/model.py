@@ -269,8 +269,7 @@ class LogBounds(
     rows: Annotated[
         int,
         Meta(ge=1, le=10_000_000),
-        "Maximum number of rows in the operation log. The oldest rows are dropped first. The cluster uses the limits "
-        "of the member that started last.",
+        "Maximum number of rows in the operation log. The oldest rows are dropped first. Its limits are cluster-wide.",
     ] = 100_000
     bytes: Annotated[int, Meta(ge=1, le=1 << 32), "Maximum size of the operation log."] = 32 * 1024 * 1024
 

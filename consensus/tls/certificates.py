@@ -77,6 +77,8 @@ class Certificates:
         self.policy = policy or TlsPolicy()
         self.contents = _read(files)
         self.current = _load(files, self.contents, self.policy.clients)
+        self.lacks_host = _lacks_host(self.current, self.policy)
+        """Whether the active certificate does not name the advertised host."""
         self.error: str | None = None
         """Why the last reload was rejected, or None if it succeeded."""
         self.failures = 0
@@ -105,6 +107,7 @@ class Certificates:
                     self.current = candidate
                     logger.info("new connections use the changed certificate files")
                 self.contents, self.policy = contents, policy
+                self.lacks_host = _lacks_host(candidate, policy)
         except InvalidInput as exc:
             self.reject(str(exc))
         else:
@@ -147,11 +150,18 @@ def _problems(contexts: Contexts, policy: TlsPolicy) -> dict[str, str]:
     # Use the certificate as its own trust anchor, to check its dates, usage and names regardless of who signed it.
     if error := client_error(contexts.server, [contexts.leaf]):
         found["leaf"] = f"clients would reject it: {error}"
-    elif policy.host is not None and client_error(contexts.server, [contexts.leaf], host=policy.host):
+    elif _lacks_host(contexts, policy):
         found["host"] = f"clients would reject it: it does not name the advertised host {policy.host}"
     if error := client_error(contexts.server, contexts.cas, system_cas=True):
         found["chain"] = f"neither tls_ca_file nor the system's CAs verify it: {error}"
     return found
+
+
+def _lacks_host(contexts: Contexts, policy: TlsPolicy) -> bool:
+    """Whether clients would reject the certificate only because it does not name the advertised host."""
+    if policy.host is None or not client_error(contexts.server, [contexts.leaf], host=policy.host):
+        return False
+    return not client_error(contexts.server, [contexts.leaf])
 
 
 def _read(files: TlsFiles) -> list[bytes]:

@@ -106,7 +106,7 @@ def _peer_findings(status: NodeStatus, voters: set[str]) -> Iterator[HealthFindi
             if peer.refuses_clients:
                 text = (
                     "it reports that it cannot serve clients: it is not ready, its DNS or xDS process is down, or its"
-                    " certificate has expired"
+                    " certificate has expired or lacks its address"
                 )
                 yield HealthFinding("not-ready", "critical", text, name)
             # Two followers use the connection between them only in an election, so its failure has no other symptom.
@@ -161,7 +161,7 @@ def clock_findings(status: NodeStatus) -> Iterator[HealthFinding]:
             yield HealthFinding("clock-skew", "warning", text, member)
 
 
-def certificate_findings(member: str, remaining_s: float) -> Iterator[HealthFinding]:
+def expiry_findings(member: str, remaining_s: float) -> Iterator[HealthFinding]:
     """Yield a finding if the certificate of ``member``, or its CA, expires soon or has expired."""
     if remaining_s <= 0:
         # Established connections keep working, so the cluster looks healthy until a member restarts.

@@ -51,6 +51,9 @@ class Member:
         self.files["key"].write_bytes(issued.key)
         self.files["ca"].write_bytes(b"".join(each.issued.certificate for each in cas))
 
+    def findings(self):
+        return [(each.code, each.severity) for each in self.reloader.certificate_findings()]
+
     def reload(self):
         """Return the reason for the rejection, or None."""
         before = self.certificates.current
@@ -87,8 +90,22 @@ def test_an_unusable_certificate_is_rejected_with_the_reason(tmp_path, members, 
         return
     assert reason in member.reload()
     assert member.certificates.failures == 1
+    assert member.findings() == [("certificate-rejected", "warning")]
     member.install(CA.issue("n1", [HOST]))
     assert member.reload() is None
+    assert member.findings() == []
+
+
+@pytest.mark.parametrize(
+    ("listen", "severity"), [(f"{HOST}:8443", "critical"), (f"{HOST}:9443", "warning"), ("127.0.0.2:8443", "warning")]
+)
+def test_a_certificate_without_the_advertised_name_is_critical_only_without_a_proxy(tmp_path, listen, severity):
+    member = Member(tmp_path, CA.issue("n1", ["other.test"]), listen=listen, access="warn")
+    assert member.findings() == [("certificate-name" if severity == "critical" else "certificate-proxy", severity)]
+    assert member.reloader.has_unusable_certificate() == (severity == "critical")
+    member.install(CA.issue("n1", [HOST]))
+    assert member.reload() is None
+    assert member.findings() == []
 
 
 def test_a_key_that_the_next_start_would_refuse_is_rejected(tmp_path):
@@ -96,6 +113,7 @@ def test_a_key_that_the_next_start_would_refuse_is_rejected(tmp_path):
     member.install(CA.issue("n1", [HOST]))
     member.files["key"].chmod(0o644)
     assert "chmod 600" in member.reload()
+    assert member.findings() == [("certificate-rejected", "warning")]
 
 
 @pytest.mark.slow

@@ -176,6 +176,14 @@ def test_a_forward_of_the_previous_release_has_a_further_field() -> None:
     assert messages.decode(msgspec.msgpack.encode(Released(1, 2, ()))) == messages.Forward(1, 2, ())
 
 
+def test_a_digest_of_the_previous_release_lacks_the_settings() -> None:
+    fields = messages.StateDigest.__struct_fields__[:-1]
+    released = msgspec.defstruct("Released", fields, array_like=True, tag=20)
+    data = messages.encode(messages.StateDigest(1, 2, 12, settings={"protection": False}))
+    read_by_release = msgspec.msgpack.decode(data, type=released)
+    assert messages.decode(msgspec.msgpack.encode(read_by_release)) == messages.StateDigest(1, 2, 12)
+
+
 def test_backups_of_all_formats_are_restored() -> None:
     backups = [data for (kind, _, _), data in stored().items() if kind == "backup"]
     assert backups

@@ -68,6 +68,7 @@ FIRING = {
     "ArtemisServiceLost": {'artemis_finding{code="service-lost",severity="error",service="orders"}': "_ 1x30"},
     "ArtemisLossesDropped": {'artemis_finding{code="losses-dropped",severity="warning"}': "_ 1x30"},
     "ArtemisMemberProblem": {'artemis_finding{code="member-silent",severity="critical",member="n2"}': "_ 1x30"},
+    "ArtemisSettingsInconsistent": {'artemis_finding{code="settings-differ",severity="warning"}': "_ 1x200"},
     "ArtemisMemberWarning": {'artemis_finding{code="cpu-headroom",severity="warning",member="n1"}': "_ 1x30"},
 }
 """Samples every ``STEP_S`` seconds after which an alert fires."""
@@ -112,7 +113,12 @@ def test_an_alert_fires_for_each_cluster(tmp_path, alert):
     for location in (*LOCATIONS["by job"], *LOCATIONS["by label"]):
         samples |= targets(HEALTHY | FIRING[alert], "n1", **location) | targets(HEALTHY, "n2", **location)
     expected = [in_cluster(alert, location) for location in (*LOCATIONS["by job"], *LOCATIONS["by label"])]
-    is_patient = alert in ("ArtemisUnboundedLock", "ArtemisLongFailover", "ArtemisKubernetesSyncProblem")
+    is_patient = alert in (
+        "ArtemisUnboundedLock",
+        "ArtemisLongFailover",
+        "ArtemisKubernetesSyncProblem",
+        "ArtemisSettingsInconsistent",
+    )
     check_alerts(tmp_path, RULES, samples, {890: [], 920: expected} if is_patient else {0: [], 120: expected}, BY)
 
 

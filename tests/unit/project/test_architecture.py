@@ -86,7 +86,7 @@ USERS_OF_THE_TEST_REGISTRY = {"client/adapters/process_registry.py", "client/pyt
 LAYERS = {
     DOMAIN: (
         "backup",
-        "snapshot upgrade_hold",
+        "cluster_settings snapshot upgrade_hold",
         "registry evidence",
         "state commands",
         "transactions observations",

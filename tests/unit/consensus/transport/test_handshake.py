@@ -314,5 +314,5 @@ def test_a_removed_member_cannot_return_under_another_name_of_its_certificate() 
     listener = ListenerHandshake(grown, nonce(2))
     listener.names = frozenset({"n1", "host-1"})
     dialer = DialerHandshake(identity("host-1", members=("host-1", "n2"), secret=None), "n2", nonce(1))
-    with pytest.raises(HandshakeRefused, match="not a member.*artemis member add"):
+    with pytest.raises(HandshakeRefused, match=r"not a member.*artemis member add"):
         converse(dialer, listener)

@@ -1,0 +1,83 @@
+"""Compares the cluster-wide settings in effect with those that the members set.
+
+A member stores the values that it sets when it starts, and when a reload changes them, so the last one wins. Each
+member also tells the others what it sets, except one of version 0.9.0.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from artemis.api.config.table import format_value
+from artemis.api.service.reports.health import HealthFinding
+from artemis.cluster_settings import DEFAULT_SETTINGS, stored_settings
+from artemis.consensus.node import ConsensusNode
+
+POLL_SECONDS = 2.0
+
+MemberSettings = Mapping[str, Mapping[str, int] | None]
+"""What each member sets. None if that is unknown, because it is down or runs version 0.9.0."""
+
+
+class _Setting(NamedTuple):
+    key: str
+    stored: int
+    by_member: dict[str, int]
+
+
+def _compare(stored: Mapping[str, int], members: MemberSettings) -> Iterator[_Setting]:
+    for key, value in stored.items():
+        yield _Setting(key, value, {name: own[key] for name, own in sorted(members.items()) if own and key in own})
+
+
+def settings_findings(stored: Mapping[str, int], members: MemberSettings) -> Iterator[HealthFinding]:
+    """Yield the settings whose value in effect does not follow from the members' configuration."""
+    for key, value, by_member in _compare(stored, members):
+        in_effect = f"the cluster has {key} = {format_value(value)}"
+        if any(each != value for each in by_member.values()):
+            values = ", ".join(f"{name} sets {format_value(each)}" for name, each in by_member.items())
+            text = f"{in_effect}, and {values}; a restart may change it, so use one value on all members"
+            yield HealthFinding("settings-differ", "warning", text)
+        elif not by_member and value != DEFAULT_SETTINGS[key] and None not in members.values():
+            default = format_value(DEFAULT_SETTINGS[key])
+            text = f"{in_effect}, which no member sets; set that value to keep it, or {default} for the default"
+            yield HealthFinding("setting-left-over", "warning", text)
+
+
+def lost_settings(stored: Mapping[str, int], members: MemberSettings, node_id: str) -> list[str]:
+    """The settings that ``node_id`` sets and no member contradicts, but that are not in effect.
+
+    That happens if two members store different settings of one group at the same time, or if a member that has stored
+    another value no longer sets it, has left, or has been upgraded from 0.9.0, which also stores its defaults.
+    """
+    if None in members.values():
+        return []
+    lost = []
+    for key, value, by_member in _compare(stored, members):
+        if node_id in by_member and set(by_member.values()) == {by_member[node_id]} and by_member[node_id] != value:
+            lost.append(key)
+    return lost
+
+
+class SettingsJob:
+    """Stores the lost settings of this member again, and reports what it cannot resolve."""
+
+    def __init__(self, node: ConsensusNode) -> None:
+        self._node = node
+
+    def findings(self) -> list[HealthFinding]:
+        if not self._node.status().ready:  # its state may be of the past
+            return []
+        return list(settings_findings(stored_settings(self._node.registry), self._node.member_settings()))
+
+    async def run(self) -> None:
+        node = self._node
+        while True:
+            await asyncio.sleep(POLL_SECONDS)
+            status = node.status()
+            if status.ready:
+                node.announce_again(
+                    lost_settings(stored_settings(node.registry), node.member_settings(), status.node_id)
+                )

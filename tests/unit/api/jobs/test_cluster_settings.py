@@ -1,0 +1,144 @@
+"""A member stores only the cluster-wide settings that it sets, and the cluster reports what does not add up."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import asynccontextmanager
+from unittest.mock import Mock
+
+import pytest
+
+from artemis.api import reload
+from artemis.api.config.sources import LiveSettings, load, read
+from artemis.api.config.table import flatten
+from artemis.api.jobs import cluster_settings
+from artemis.api.jobs.cluster_settings import SettingsJob, lost_settings, settings_findings
+from artemis.catalog.commands import Quota, SetQuota
+from artemis.cluster_settings import DEFAULT_SETTINGS, stored_settings
+from artemis.consensus.node import ConsensusNode, NodeConfig
+from artemis.model import Member
+from tests.support.polling import until_async
+
+QUOTA = "quota_instances"
+
+
+@asynccontextmanager
+async def running(data_dir, settings, node_id="n1", sockets=None):
+    peers = {name: each.getsockname() for name, each in (sockets or {}).items()} or {"n1": ("127.0.0.1", 1)}
+    config = NodeConfig(
+        node_id=node_id,
+        peers=peers,
+        raft_socket=sockets and sockets[node_id],
+        data_dir=data_dir,
+        member=Member(node_id=node_id, url=f"http://{node_id}.test", region_id="", zone_id=""),
+        cluster_settings=settings,
+    )
+    node = await ConsensusNode.start(config, on_fatal=lambda reason: None)
+    try:
+        yield node
+    finally:
+        await node.close()
+
+
+async def changed(node):
+    """The settings that are not at their defaults, once the node has announced its own."""
+    async with asyncio.timeout(20):
+        await node._announcing
+    return dict(stored_settings(node.registry).items() - DEFAULT_SETTINGS.items())
+
+
+def test_the_defaults_of_the_state_are_those_of_the_settings():
+    assert DEFAULT_SETTINGS.items() <= flatten(load({}, {})).items()
+    assert {QUOTA, "quota_keys", "protection", "operation_log_rows", "key_versions_bytes"} <= DEFAULT_SETTINGS.keys()
+
+
+def test_a_start_stores_only_the_settings_that_are_set(tmp_path):
+    every = {key: False if value is True else value + 1 for key, value in DEFAULT_SETTINGS.items()}
+
+    async def scenario():
+        async with running(tmp_path, every) as node:
+            assert await changed(node) == every
+            proposed = node.registry.last_proposal("n1")
+        for settings in {}, every:
+            async with running(tmp_path, settings) as node:
+                assert await changed(node) == every
+                assert node.registry.last_proposal("n1") == proposed
+        async with running(tmp_path, {QUOTA: DEFAULT_SETTINGS[QUOTA]}) as node:
+            assert await changed(node) == {key: value for key, value in every.items() if key != QUOTA}
+
+    asyncio.run(scenario())
+
+
+def test_a_reload_stores_what_it_changes_and_a_default_only_if_it_is_written(tmp_path, monkeypatch):
+    monkeypatch.setattr(reload.logs, "configure", Mock())
+    flags = {QUOTA: "5"}
+    live = LiveSettings(lambda: read(flags, {}))
+
+    async def scenario():
+        async with running(tmp_path, live.cluster_settings) as node:
+            reloader = reload.Reloader(live, None, None)
+            reloader.attach(node, Mock(), None)
+
+            async def reloaded(**changes):
+                flags.update(changes)
+                assert (await reloader.reload()).changed == list(changes)
+                return await changed(node)
+
+            assert await changed(node) == {QUOTA: 5}
+            await node.propose(SetQuota(Quota(instances=7)), timeout_ms=5_000)  # as another member does
+            assert await reloaded(quota_bytes="900") == {QUOTA: 7, "quota_bytes": 900}
+            assert await reloaded(quota_instances=None) == {QUOTA: 7, "quota_bytes": 900}
+            assert [each.code for each in SettingsJob(node).findings()] == ["setting-left-over"]
+            assert await reloaded(quota_instances=str(DEFAULT_SETTINGS[QUOTA])) == {"quota_bytes": 900}
+            assert SettingsJob(node).findings() == []
+
+    asyncio.run(scenario())
+
+
+def test_members_that_start_together_keep_each_others_settings(tmp_path, monkeypatch):
+    monkeypatch.setattr(cluster_settings, "POLL_SECONDS", 0.02)
+    sockets = {name: socket.socket() for name in ("n1", "n2")}
+    for name, each in sockets.items():
+        each.bind(("127.0.0.1", 0))
+        (tmp_path / name).mkdir()
+    own = {"n1": {QUOTA: 5, "protection": False}, "n2": {"quota_bytes": 900}}
+    wanted = DEFAULT_SETTINGS | own["n1"] | own["n2"]
+
+    async def scenario():
+        async with (
+            running(tmp_path / "n1", own["n1"], "n1", sockets) as n1,
+            running(tmp_path / "n2", own["n2"], "n2", sockets) as n2,
+        ):
+            jobs = [asyncio.ensure_future(SettingsJob(node).run()) for node in (n1, n2)]
+            await until_async(lambda: stored_settings(n1.registry) == wanted)
+            assert n1.member_settings() == n2.member_settings() == own
+            await n1.propose(SetQuota(Quota()), timeout_ms=5_000)  # as a member of version 0.9.0 did
+            await until_async(lambda: stored_settings(n1.registry) == wanted)
+            for job in jobs:
+                job.cancel()
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("stored", "n1", "n2", "code", "is_lost"),
+    [
+        (DEFAULT_SETTINGS[QUOTA], {}, {}, None, False),
+        (5, {QUOTA: 5}, {}, None, False),
+        (5, {QUOTA: 5}, None, None, False),
+        (5, {QUOTA: 5}, {QUOTA: 7}, "settings-differ", False),
+        (7, {QUOTA: 5}, {QUOTA: 7}, "settings-differ", False),
+        (7, {QUOTA: 5}, None, "settings-differ", False),
+        (7, {QUOTA: 5}, {}, "settings-differ", True),
+        (7, {}, {QUOTA: 5}, "settings-differ", False),
+        (7, {}, {}, "setting-left-over", False),
+        (7, {}, None, None, False),
+    ],
+)
+def test_a_value_is_reported_or_stored_again_only_on_what_members_say(stored, n1, n2, code, is_lost):
+    values, members = DEFAULT_SETTINGS | {QUOTA: stored}, {"n1": n1, "n2": n2}
+    findings = list(settings_findings(values, members))
+    assert [each.code for each in findings] == ([code] if code else [])
+    assert all(f"{QUOTA} = {stored}" in each.message for each in findings)
+    assert lost_settings(values, members, "n1") == ([QUOTA] if is_lost else [])
