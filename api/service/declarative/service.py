@@ -66,7 +66,7 @@ _OVERHEAD_BYTES = 1_024
 """An upper bound on the encoded size of a transaction without its operations."""
 _OBSOLETE_ORIGINS_MAX = 100
 """Most origins of deleted objects that one apply removes."""
-_TOKENS_PER_WORK = 50
+_TOKENS_PER_WORK = 20
 """Each write of a token copies the table of all tokens. Copying this many counts as one unit of work."""
 _NEEDS_UPGRADE = "tokens and issuers in files require that all members run 0.10.0 or later, without upgrade_hold"
 

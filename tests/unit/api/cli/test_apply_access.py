@@ -275,9 +275,9 @@ def test_an_admin_changes_its_own_secret_after_all_other_transactions(site, monk
     site.run("apply -f access")
     site.credentials = bearer(SECRETS["A"])
     monkeypatch.setenv("A", SECRETS["B"])
-    site.define(boss, *[PEOPLE | {"name": f"t{number}"} for number in range(400)], issuers=[CORP])
+    site.define(boss, *[PEOPLE | {"name": f"t{number}"} for number in range(300)], issuers=[CORP])
     entries = len(site.cluster.log)
-    assert "401 created, 1 updated" in site.run("apply -f access")
+    assert "301 created, 1 updated" in site.run("apply -f access")
     assert len(site.cluster.log) > entries + 1
     assert site.whoami(SECRETS["B"]) == ["boss"]
 
