@@ -1,7 +1,8 @@
 """Backups: a labelled snapshot in a file, and the initial state of a cluster that is restored from it.
 
 A backup consists of magic bytes with the format number, a 4-byte big-endian length and that many bytes of msgpack (the
-label), the snapshot, and 16 bytes of BLAKE2b over everything before.
+label), the snapshot, and 16 bytes of BLAKE2b over everything before. In format 2, the members follow the label in the
+same way. That format begins with log format 13, so that version 0.9.0 can restore the backups of a held upgrade.
 
 A restored cluster must not be mistaken for the original cluster, which kept running after the backup. Clients have seen
 its later revisions, and one of its members may return with its data. So every counter continues far above the backup:
@@ -18,10 +19,10 @@ restores of the same backup (``Registry._rebase``).
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
 from itertools import chain
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
@@ -29,13 +30,17 @@ from artemis import snapshot
 from artemis.byte_source import ByteSource
 from artemis.commands import Entry
 from artemis.errors import DataDamaged
+from artemis.formats import BACKUP_MEMBERS
 from artemis.registry import RESTORE_GAP, FrozenState, Registry
 from artemis.upgrade_hold import PREVIOUS_FORMAT, capped_format
+
+T = TypeVar("T")
 
 MAGIC = b"ARTEMISB"
 """Followed by one byte with the format."""
 
-FORMAT = 1
+FORMAT = 2
+FORMAT_WITHOUT_MEMBERS = 1
 
 JUMP = RESTORE_GAP
 
@@ -44,7 +49,7 @@ _UPGRADE_ENTRIES_MAX = 100_000
 
 _CHECKSUM_BYTES = 16
 _LENGTH = struct.Struct(">I")
-_START_BYTES = len(MAGIC) + 1 + _LENGTH.size
+_START_BYTES = len(MAGIC) + 1
 
 
 class Label(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -58,12 +63,23 @@ class Label(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
     """Wall clock in milliseconds since 1970."""
 
 
+class Member(msgspec.Struct, frozen=True, array_like=True):
+    """A member of the cluster at the time of the backup."""
+
+    node_id: str
+    address: str | None
+    """Its Raft address, if it has one."""
+    votes: bool
+
+
 class Backup(NamedTuple):
     """The content of a backup."""
 
     label: Label
     registry: Registry
     checksum: bytes
+    members: tuple[Member, ...] = ()
+    """Empty before log format 13, and in the file of ``artemis recover``."""
 
 
 class Summary(msgspec.Struct, frozen=True):
@@ -88,18 +104,31 @@ class InitialState(NamedTuple):
 
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(Label)
 
 
-def encode(label: Label, frozen: FrozenState) -> Iterator[bytes]:
+def encode(label: Label, frozen: FrozenState, members: Sequence[Member] = ()) -> Iterator[bytes]:
     """Encode a backup in chunks. Consumes ``frozen`` (``snapshot.encode``)."""
     checksum = blake2b(digest_size=_CHECKSUM_BYTES)
-    about = _encoder.encode(label)
-    start = MAGIC + bytes((FORMAT,)) + _LENGTH.pack(len(about)) + about
+    if members and frozen.log_format >= BACKUP_MEMBERS:
+        start = MAGIC + bytes((FORMAT,)) + _pack(label) + _pack(members)
+    else:
+        start = MAGIC + bytes((FORMAT_WITHOUT_MEMBERS,)) + _pack(label)
     for piece in chain((start,), snapshot.encode(frozen)):
         checksum.update(piece)
         yield piece
     yield checksum.digest()
+
+
+def _pack(value: object) -> bytes:
+    encoded = _encoder.encode(value)
+    return _LENGTH.pack(len(encoded)) + encoded
+
+
+def _unpack(source: ByteSource, offset: int, kind: type[T]) -> tuple[T, int]:
+    """Return the value that ``_pack`` wrote at ``offset``, and the offset of its end."""
+    (length,) = _LENGTH.unpack(source.read(offset, _LENGTH.size))
+    offset += _LENGTH.size
+    return msgspec.msgpack.decode(source.read(offset, length), type=kind), offset + length
 
 
 def has_valid_checksum(pieces: Iterable[bytes]) -> bool:
@@ -118,20 +147,22 @@ def decode(data: bytes | ByteSource) -> Backup:
     start = bytes(source.read(0, _START_BYTES))
     if not start.startswith(MAGIC):
         raise DataDamaged("is not an Artemis backup" if start else "is empty")
-    if start[len(MAGIC) : len(MAGIC) + 1] not in (b"", bytes((FORMAT,))):
-        theirs = start[len(MAGIC)]
+    if len(start) == _START_BYTES and start[-1] not in (FORMAT_WITHOUT_MEMBERS, FORMAT):
+        theirs = start[-1]
         raise DataDamaged(f"is damaged, or a newer version wrote it: its format is {theirs}, this one reads {FORMAT}")
     if not source.ends_with_checksum(_CHECKSUM_BYTES):
         raise DataDamaged("is damaged or incomplete: its checksum does not match")
     try:
-        label_bytes = _LENGTH.unpack_from(start, len(MAGIC) + 1)[0]
-        label = _decoder.decode(source.read(_START_BYTES, label_bytes))
+        label, offset = _unpack(source, _START_BYTES, Label)
+        members: tuple[Member, ...] = ()
+        if start[-1] == FORMAT:
+            members, offset = _unpack(source, offset, tuple[Member, ...])
     except (struct.error, msgspec.DecodeError, ValueError) as exc:
         raise DataDamaged(f"label: {exc}") from exc
     end = source.size - _CHECKSUM_BYTES
     try:
-        registry = snapshot.decode(source.part(_START_BYTES + label_bytes, end))
-        return Backup(label, registry, bytes(source.read(end, _CHECKSUM_BYTES)))
+        registry = snapshot.decode(source.part(offset, end))
+        return Backup(label, registry, bytes(source.read(end, _CHECKSUM_BYTES)), members)
     except DataDamaged as exc:  # the checksum is right, so another version wrote it
         raise DataDamaged(f"was saved by version {label.version}: {exc}") from exc
 

@@ -55,6 +55,7 @@ they connect within this time."""
 GENERATIONS: Final = 1 << 20
 """Number of distinct generations. Keeps terms below 2**53, the largest integer that JavaScript reads exactly."""
 
+BOOTSTRAP_ADVICE: Final = "To create a new cluster, start this node once with --bootstrap"
 REJOIN_ADVICE: Final = "empty data_dir, and start this member once with --rejoin to copy the others' state"
 
 
@@ -159,8 +160,11 @@ class Bootstrap:
 
     def _bootstrap_reason(self) -> str:
         if not self._may_bootstrap:
-            setting = "--rejoin is given" if self.policy.rejoin else "bootstrap is false"
-            return f"no data yet: waiting for a member of its cluster, because {setting}"
+            advice = ", because --rejoin is given" if self.policy.rejoin else f". {BOOTSTRAP_ADVICE}"
+            return f"no data yet: waiting for a member of its cluster{advice}"
+        if differing := self.identities.transport.peers_with_other_members():
+            ours = ", ".join(sorted((self.core.node_id, *self.configured)))
+            return f"the peers setting of {', '.join(differing)} differs from this member's, which lists {ours}"
         if others := [peer for peer in sorted(self._empty) if not self._has_same_backup(peer)]:
             return f"this member and {', '.join(others)} were not restored from the same backup"
         if missing := [peer for peer in self.core.peers() if peer not in self._empty]:

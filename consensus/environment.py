@@ -90,6 +90,9 @@ class PeerTransport(Protocol):
     def connected_addresses(self) -> dict[str, str]:
         """Return the IP address of each peer whose outbound connection is up."""
 
+    def peers_with_other_members(self) -> list[str]:
+        """Return the peers that refused the last connection, because they list other members than this node."""
+
     def suggest_address(self, peer: str, ip: str) -> None:
         """Also dial ``peer`` at ``ip`` while it is not connected, because another member reaches it there."""
 

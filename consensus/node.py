@@ -453,5 +453,7 @@ def _log_recovery(engine: Engine, config: NodeConfig) -> None:
         log.warning(
             "cut %d bytes off the end of the journal: an unfinished write that was never acknowledged", found.cut_bytes
         )
+    if not config.policy.bootstrap and (reason := engine.bootstrap.reason()) and len(config.peers) == 1:
+        log.warning("%s", reason)
     if config.policy.rejoin and engine.bootstrap.done:
         log.warning("--rejoin has no effect: this member has its data. To discard it, empty %s first", config.data_dir)

@@ -236,7 +236,7 @@ class Readiness:
         for node_id in self.bootstrap.identities.lone_bootstrappers():
             yield (
                 f"{node_id} would bootstrap a new, empty cluster if it lost its data, because its peers setting names"
-                " only itself: restart it with bootstrap = false (--no-bootstrap)"
+                " only itself: restart it without --bootstrap, or before version 0.10.0 with --no-bootstrap"
             )
 
     def _foreign_member_warnings(self) -> Iterator[str]:

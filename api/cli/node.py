@@ -19,7 +19,7 @@ PROGRAM = "artemis-node"
 ABOUT = """Run one node of an Artemis service registry.
 
 Without --peers it is a cluster of one node. Flags override environment variables, which override the TOML file.
-Relative paths are relative to the working directory."""
+Relative paths in that file start at its directory, and others at the working directory."""
 
 EXIT_CODES = f"""Exit codes: 0 stopped by a signal; {EXIT_START} could not start (address in use; data directory in
 use, damaged or not writable); {EXIT_USAGE} invalid flag or setting; {EXIT_REMOVED} was removed from the

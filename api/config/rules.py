@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import filecmp
 import os
 import re
 import stat
@@ -44,14 +45,37 @@ def check_data_dir(given: Mapping[str, ExplicitValue]) -> None:
     chosen = given.get("data_dir")
     if chosen is None or chosen.image_default is None:
         return
-    if _has_journal(chosen.image_default) and not _has_journal(chosen.value):
+    if has_journal(chosen.image_default) and not has_journal(chosen.value):
         raise ConfigError(
             f"{chosen.source} = {chosen.text}: {chosen.value.absolute()} has no data, but the image's default directory"
             f" {chosen.image_default} has. Set data_dir to that, or move its files. To start empty, remove them"
         )
 
 
-def _has_journal(data_dir: Path) -> bool:
+def check_relative_paths(given: Mapping[str, ExplicitValue]) -> None:
+    """Raise ``ConfigError`` if a relative path in a file names something else, seen from the working directory.
+
+    That is where such paths started up to version 0.9.0. The node would otherwise leave its data behind.
+    """
+    for chosen in given.values():
+        for former, path in chosen.relative_paths:
+            if os.path.exists(former) and not _is_same(former, path):
+                raise ConfigError(
+                    f"{chosen.source} = {chosen.text}: is relative to the file, so it names {path.absolute()}, but"
+                    f" {former.absolute()} exists in the working directory. Write the absolute path of the one you mean"
+                )
+
+
+def _is_same(one: Path, other: Path) -> bool:
+    """Whether both paths name one file or directory, or files with equal content, as copies of a CA's certificate."""
+    try:
+        return one.samefile(other) or filecmp.cmp(one, other, shallow=False)
+    except OSError:
+        return False
+
+
+def has_journal(data_dir: Path) -> bool:
+    """Whether a member has stored data in the directory."""
     return any(data_dir.glob("journal-*"))
 
 

@@ -372,8 +372,9 @@ class Config(Struct, frozen=True, kw_only=True):
     ] = False
     bootstrap: Annotated[
         bool,
-        "Bootstrap a new cluster if this node and all its peers are empty. If false, wait for an existing one.",
-    ] = True
+        "Bootstrap a new cluster if this node and all its peers are empty. If false, wait for an existing one. Give it"
+        " to a node with raft_listen and no other peer for its first start only.",
+    ]
     auto_rejoin: Annotated[
         bool, "Rejoin as a learner if this member has lost its data and starts empty. Safe to set on all members."
     ] = False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import json
+import os
 import re
 import tomllib
 from collections.abc import Callable, Iterator, Mapping
@@ -13,7 +14,7 @@ from typing import Any, NamedTuple
 from artemis.api.config.addresses import Url
 from artemis.api.config.machine import this_machine
 from artemis.api.config.permissions import read_failure
-from artemis.api.config.rules import check, check_data_dir, read_secrets
+from artemis.api.config.rules import check, check_data_dir, check_relative_paths, read_secrets
 from artemis.api.config.settings import Config
 from artemis.api.config.table import ENV_PREFIX, ConfigError, ExplicitValue, build_struct, flatten, quote, settings
 from artemis.api.file_reading import read_file
@@ -38,7 +39,7 @@ def read(
     path = config_file or environ.get(ENV_PREFIX + "CONFIG")
     if path and not config_file:
         _check_variable(ENV_PREFIX + "CONFIG", path)
-    in_file = dict(_from_file(Path(path))) if path else {}
+    in_file = dict(from_values(Path(path), parse_file(Path(path), read_text(Path(path))))) if path else {}
     of_image = dict(_from_environment(environ, IMAGE_PREFIX))
     if "data_dir" in in_file and "data_dir" in of_image:
         in_file["data_dir"] = in_file["data_dir"]._replace(image_default=of_image["data_dir"].value)
@@ -69,6 +70,8 @@ def complete(given: Mapping[str, ExplicitValue]) -> Config:
     scheme = "https" if "tls_cert_file" in chosen else "http"
     chosen.setdefault("advertise", Url(f"{scheme}://{chosen['listen']}"))
     chosen.setdefault("peers", {node_id: chosen["listen"]})
+    # A lone node that can have peers may have had some. Empty, it cannot know whether their cluster is still running.
+    chosen.setdefault("bootstrap", "raft_listen" not in chosen or len(chosen["peers"]) > 1)
     _derive_limits(chosen)
     config = build_struct(Config, chosen)
     check(config, given)
@@ -129,24 +132,54 @@ def _check_variable(name: str, value: str) -> None:
         raise ConfigError(f"{problem}. If you mean this value, give it as a flag or in a settings file")
 
 
-def _from_file(path: Path) -> Iterator[tuple[str, ExplicitValue]]:
+def from_values(path: Path, values: Mapping[str, object]) -> Iterator[tuple[str, ExplicitValue]]:
+    """Parse the TOML values of the settings file ``path``. Raises ``ConfigError``."""
+    # A pipe and a file descriptor are in no directory.
+    has_directory = os.path.isfile(path) and str(path.parent) not in ("/dev", "/dev/fd", "/proc/self/fd")
+    directory = path.parent if has_directory else Path()
+    for key, value in values.items():
+        source = f"{path}: {quote(key)}"
+        text = quote(json.dumps(value, ensure_ascii=False, default=str))  # text keeps its quotes: "5" is not 5
+        if key not in settings():
+            raise ConfigError(f"{source} = {text}: unknown setting{_suggestion(key, list(settings()))}")
+        if settings()[key].is_path_list and value and isinstance(value, str) and os.path.exists(directory / value):
+            value = [value]  # one file, even if its name has a comma
+        yield key, _anchored(key, _parse(source, key, value, text, is_text=False), directory)
+
+
+def _anchored(key: str, given: ExplicitValue, directory: Path) -> ExplicitValue:
+    """Make the relative paths in a value start at ``directory``."""
+    if settings()[key].is_path_list:
+        written, value = given.value, tuple(directory / path for path in given.value)
+    elif settings()[key].is_path and (key, str(given.value)) != ("audit_file", "-"):
+        written, value = (given.value,), directory / given.value
+    else:
+        return given
+    relative = tuple((path, directory / path) for path in written if not path.is_absolute())
+    return given._replace(value=value, relative_paths=relative)
+
+
+def read_text(path: Path) -> str:
+    """Return the content of a settings file. Raises ``ConfigError``."""
     try:
-        content = decode_text(read_file(path))
-        ParseBudget().check_toml(content)
-        document = tomllib.loads(_without_overridden_default(content))
+        return decode_text(read_file(path))
     except OSError as exc:
         raise ConfigError(f"{path}: {read_failure(path, exc)}") from exc
+    except ValueError as exc:
+        raise ConfigError(f"{path}: {quote(str(exc))}") from exc
+
+
+def parse_file(path: Path, content: str) -> dict[str, Any]:
+    """Return the TOML values in the ``content`` of a settings file, by key. Raises ``ConfigError``."""
+    try:
+        ParseBudget().check_toml(content)
+        document = tomllib.loads(_without_overridden_default(content))
     except tomllib.TOMLDecodeError as exc:
         raise ConfigError(f"{path}: is not TOML: {quote(str(exc))}{_duplicate_advice(exc)}") from exc
     except ValueError as exc:
         raise ConfigError(f"{path}: {quote(str(exc))}") from exc
     _check_placement(path, content, document)
-    for key, value in _flatten_tables(document):
-        source = f"{path}: {quote(key)}"
-        text = quote(json.dumps(value, ensure_ascii=False, default=str))  # text keeps its quotes: "5" is not 5
-        if key not in settings():
-            raise ConfigError(f"{source} = {text}: unknown setting{_suggestion(key, list(settings()))}")
-        yield key, _parse(source, key, value, text, is_text=False)
+    return dict(_flatten_tables(document))
 
 
 def _without_overridden_default(content: str) -> str:
@@ -247,6 +280,7 @@ class LiveSettings:
         self._read = read
         self._given = read()
         self.config = complete(self._given)
+        check_relative_paths(self._given)
         check_data_dir(self._given)
         self.secrets = read_secrets(self.config)
 

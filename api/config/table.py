@@ -69,6 +69,7 @@ LIVE = (
 DERIVED = {
     "node_id": "n1 if peers is not set",
     "peers": "this node alone",
+    "bootstrap": "true, but false with raft_listen and no other peer",
     "data_dir": "./.artemis/<node_id>",
     "advertise": "http://<listen>, with tls_cert_file https://<listen>",
     "connections_max": "what memory and open files allow, at least 10000",
@@ -94,6 +95,8 @@ class ExplicitValue(NamedTuple):
     text: str
     image_default: Any = None
     """The default of the container image that this value from a file has replaced."""
+    relative_paths: tuple[tuple[Path, Path], ...] = ()
+    """Each relative path in a value from a file: as it is written, and as it is meant."""
 
 
 class Setting(NamedTuple):
@@ -113,6 +116,10 @@ class Setting(NamedTuple):
     def is_live(self) -> bool:
         """Whether a reload can change this setting."""
         return self.group in LIVE_GROUPS or self.key in LIVE
+
+    @property
+    def is_path(self) -> bool:
+        return isinstance(self.kind, inspect.CustomType) and self.kind.cls is Path
 
     @property
     def is_path_list(self) -> bool:

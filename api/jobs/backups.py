@@ -86,6 +86,11 @@ def label_of(node: ReplicatedRegistry, cluster: str, now_ms: int) -> backup.Labe
     return backup.Label(cluster, status.node_id, VERSION, now_ms)
 
 
+def members_of(node: ReplicatedRegistry) -> list[backup.Member]:
+    """Return the members for a backup that ``node`` takes now."""
+    return [backup.Member(each.node_id, each.address, each.votes) for each in node.members().members]
+
+
 class BackupSchedule:
     """Periodically writes a node's state to a directory, and deletes old backups."""
 
@@ -142,7 +147,7 @@ class BackupSchedule:
         time = datetime.fromtimestamp(now_ms / 1000, UTC).strftime("%Y%m%dT%H%M%SZ")
         path = self._directory / f"{self._prefix}{time}.backup"
         try:
-            await asyncio.to_thread(self._write, path, backup.encode(label, frozen))
+            await asyncio.to_thread(self._write, path, backup.encode(label, frozen, members_of(self._node)))
         except (OSError, DataDamaged) as exc:
             self.failures += 1
             self._last_error = getattr(exc, "strerror", None) or str(exc)

@@ -46,6 +46,8 @@ class PeerDialer:
         self._backoff = redial_backoff(context.settings, rng)
         self._redial = asyncio.Event()
         self._secret_refusals = 0
+        self.last_failure: str | None = None
+        """The label of the reason why the last attempt failed, or None while connected."""
         self._once_up = False
         self._closed = False
 
@@ -113,6 +115,7 @@ class PeerDialer:
         self._context.counters.connects += 1
         self._context.counters.reconnects += self._once_up
         self._once_up = True
+        self.last_failure = None
         self._context.log.info((self.peer, "up"), f"connected to {self._describe(ip)}")
         self._context.events.on_connected(self.peer)
 
@@ -249,6 +252,7 @@ class PeerDialer:
 
     def _on_lost(self, ip: str, reason: str, text: str) -> None:
         """Count and log a failed attempt or an ended connection."""
+        self.last_failure = reason
         self._context.counters.lost[reason] += 1
         self._context.log.warn((self.peer, reason), f"no connection to {self._describe(ip)}: {text}")
 

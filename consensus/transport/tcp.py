@@ -219,6 +219,10 @@ class TcpTransport:
         connections = {peer: dialer.connection for peer, dialer in self._dialers.items()}
         return {peer: each.ip for peer, each in connections.items() if each is not None and each.up}
 
+    def peers_with_other_members(self) -> list[str]:
+        """Return the peers that refused the last connection, because they list other members than this node."""
+        return sorted(peer for peer, dialer in self._dialers.items() if dialer.last_failure in ("members", "dialer_id"))
+
     def suggest_address(self, peer: str, ip: str) -> None:
         """Also dial ``peer`` at ``ip`` while it is not connected. Anything but an IP address is ignored."""
         if peer in self._dialers and not self.connected(peer) and (parsed := parse_ip(ip)) is not None:

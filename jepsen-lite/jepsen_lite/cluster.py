@@ -250,7 +250,8 @@ class Cluster:
             "--data-dir": str(self.data_dir(node)),
             **self.location_flags(node),
         }
-        return [*self._program, *(part for flag in flags.items() for part in flag), *self._arguments]
+        alone = ["--bootstrap"] if len(self.addresses) == 1 else []
+        return [*self._program, *(part for flag in flags.items() for part in flag), *alone, *self._arguments]
 
     def location_flags(self, node: str) -> dict[str, str]:
         """The URL, region and zone that the workloads expect of a node."""

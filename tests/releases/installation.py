@@ -102,8 +102,10 @@ class Installation:
             arguments=[*known, *flags],
             environment=self.environment,
         )
+        process = cluster.nodes["n1"]
+        if "flag artemis-node --bootstrap" not in self.declared:
+            process.command = tuple(word for word in process.command if word != "--bootstrap")
         with cluster:
-            process = cluster.nodes["n1"]
             token_file = cluster.data_dir("n1") / "admin-token"
             token = token_file.read_text().strip() if token_file.exists() else ""
             headers = {"x-artemis-timeout-ms": "30000"} | ({"authorization": f"Bearer {token}"} if token else {})

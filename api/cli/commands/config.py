@@ -44,12 +44,20 @@ def check(file: Path | None, config_file: Path | None) -> None:
     Example: artemis config check /etc/artemis/member.toml
     """
     require_extra("server", "config check")
-    from artemis.api.config.rules import check_data_dir, port_mapping_warning, read_secrets, secret_warnings, weaknesses
+    from artemis.api.config.rules import (
+        check_data_dir,
+        check_relative_paths,
+        port_mapping_warning,
+        read_secrets,
+        secret_warnings,
+        weaknesses,
+    )
     from artemis.api.config.table import ConfigError
     from artemis.api.config.tls import load_certificates, read_check_cas
 
     found, given = _read(file, config_file)
     try:
+        check_relative_paths(given)
         check_data_dir(given)
         secrets = read_secrets(found)
         read_check_cas(found)

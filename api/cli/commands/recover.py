@@ -75,7 +75,7 @@ def recover(confirm: str | None, discard_from: int | None, settings: tuple[str, 
     if others and discard_from is not None:  # the other members are intact
         lines.append(f"Restore {file} on {others} with --replace, and then start all members.")
     else:
-        lines.append(f"Start {config.node_id} with --peers {config.node_id}={address} --no-bootstrap.")
+        lines.append(f"Start {config.node_id} with --peers {config.node_id}={address}.")
         lines.append("Then add the others: artemis member add")
         if others:
             lines.append(f"Or keep the peers: restore {file} on {others}, and then start all members.")

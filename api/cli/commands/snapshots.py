@@ -6,13 +6,14 @@ import gc
 import os
 import random
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from itertools import chain, count
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, cast
 
 import click
+from msgspec.structs import asdict
 
 from artemis.api.cli.api_client import http, servers
 from artemis.api.cli.extras import require_extra
@@ -44,7 +45,7 @@ if TYPE_CHECKING:  # imported lazily, to keep --help fast
     import httpx
 
     from artemis.api.config.settings import Config
-    from artemis.backup import Backup, Summary
+    from artemis.backup import Backup, Member, Summary
 
 PREVIOUS_DATA_DIR = "before-recovery"
 TOKENS_WARNING = (
@@ -91,29 +92,45 @@ def inspect(file: str) -> None:
 
     found, size_bytes = read_backup(file)
     summary = _describe(backup.summarize(found.label, found.registry), size_bytes)
-    show(summary, [f"{name:<18}{printable(str(value))}" for name, value in summary.items()])
+    lines = [f"{name:<18}{printable(str(value))}" for name, value in summary.items()]
+    for name, votes in (("voters", True), ("learners", False)):
+        if listed := _peers(each for each in found.members if each.votes == votes):
+            lines.append(f"{name:<18}{printable(listed)}")
+    if found.members:
+        summary["members"] = [asdict(each) for each in found.members]
+    show(summary, lines)
+
+
+def _peers(members: Iterable[Member]) -> str:
+    """Format members as the setting ``peers`` does. A node without ``raft_listen`` has no address."""
+    return ",".join(f"{each.node_id}={each.address or 'HOST:PORT'}" for each in members)
 
 
 @snapshot.command(context_settings={"ignore_unknown_options": True})
 @click.argument("file", type=FILE_OR_DASH)
 @click.argument("settings", metavar="[SETTING]…", nargs=-1, type=click.UNPROCESSED)
 @click.option("--replace", is_flag=True, help=f"Move existing data into {PREVIOUS_DATA_DIR} in data_dir first.")
-def restore(file: str, replace: bool, settings: tuple[str, ...]) -> None:
+@click.option("--force", is_flag=True, help="Restore although peers does not name the backup's voters.")
+def restore(file: str, replace: bool, force: bool, settings: tuple[str, ...]) -> None:
     """Initialize a member of a new cluster from the backup FILE, or - for standard input.
 
     Restore the same FILE on each member, then start all of them. SETTING stands for the flags of artemis-node, such as
     --config. The data_dir must be empty, unless --replace is given. Tokens that were deleted after the backup become
-    valid again.
+    valid again. The setting peers must name the backup's voters, at any addresses, unless --force is given.
 
     Example: artemis snapshot restore artemis.backup --config /etc/artemis/member.toml
     """
     require_extra("server", "snapshot restore")
     config = load_node_config(settings)
-    summary = restore_data_dir(file, config, replace=replace)
+    report_restore(restore_data_dir(file, config, replace=replace, force=force), config, "Then start all members.")
+
+
+def report_restore(summary: dict[str, object], config: Config, next_step: str) -> None:
+    """Print the result of ``restore_data_dir``, and what remains to be done."""
     others = ", ".join(name for name in config.peers if name != config.node_id)
     lines = [f"restored {config.data_dir}: revision {summary['revision']}, digest {summary['digest']}"]
     if others:
-        lines.append(f"Restore the same file on {others} too, and then start all members.")
+        lines.append(f"Restore the same file on {others} too. {next_step}")
     warnings = [TOKENS_WARNING.format(counted(cast(int, summary["tokens"]), "token"))] if summary["tokens"] else []
     show({**summary, "warnings": warnings}, lines)
     for warning in warnings:
@@ -123,21 +140,25 @@ def restore(file: str, replace: bool, settings: tuple[str, ...]) -> None:
 def load_node_config(settings: tuple[str, ...]) -> Config:
     """Load a member's configuration from ``artemis-node`` flags and the environment."""
     from artemis.api.cli import node
-    from artemis.api.config.sources import load
+    from artemis.api.config.rules import check_relative_paths
+    from artemis.api.config.sources import complete, read
     from artemis.api.config.table import ConfigError
 
     flags = node.command().make_context(node.PROGRAM, list(settings)).params
     file, _ = flags.pop("config_file"), flags.pop("rejoin")
     try:
-        return load(flags, os.environ, file)
+        given = read(flags, os.environ, file)
+        check_relative_paths(given)
+        return complete(given)
     except ConfigError as exc:
         raise CommandError(str(exc), EXIT_USAGE) from exc
 
 
-def restore_data_dir(file: str, config: Config, *, replace: bool = False) -> dict[str, object]:
+def restore_data_dir(file: str, config: Config, *, replace: bool = False, force: bool = False) -> dict[str, object]:
     """Initialize a member's data directory from the backup ``file``, verify it, and return a summary.
 
     With ``replace``, existing data is moved aside once the backup has proved readable, and put back after a failure.
+    ``force`` allows other ``peers`` than the backup's voters.
     """
     from artemis import backup
     from artemis.consensus.storage.disk import FileDisk
@@ -146,6 +167,14 @@ def restore_data_dir(file: str, config: Config, *, replace: bool = False) -> dic
     from artemis.upgrade_hold import hold_for, too_late
 
     found, _ = read_backup(file, spool_dir=config.data_dir)
+    voters = [each for each in found.members if each.votes]
+    if voters and {each.node_id for each in voters} != set(config.peers) and not force:
+        raise CommandError(
+            f"peers names {', '.join(config.peers)}, which are not the backup's voters. The cluster forms only if all"
+            f' members have the same list: set peers = "{_peers(voters)}". To restore into other members, give all of'
+            " them the same peers, and add --force",
+            EXIT_USAGE,
+        )
     digest = backup.digest(found.registry)
     former_version = hold_for(found.registry.log_format)
     beginning = backup.initial_state(found, config.held_format)

@@ -14,7 +14,7 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.http.streaming import paced
-from artemis.api.jobs.backups import SUMMARY_HEADER, label_of
+from artemis.api.jobs.backups import SUMMARY_HEADER, label_of, members_of
 from artemis.api.load.limits import LimitReached
 from artemis.errors import Unavailable
 
@@ -42,7 +42,7 @@ class BackupRoute:
             raise LimitReached(text, by_client=False)
         label = label_of(node, self._cluster, self._deps.layer.clock.now_ms())
         summary = json.dumps(msgspec.to_builtins(self._deps.layer.cluster.backup_summary(label)))  # ASCII only
-        stream = backup.encode(label, self._deps.layer.cluster.frozen_state())
+        stream = backup.encode(label, self._deps.layer.cluster.frozen_state(), members_of(node))
         self._streams.add(None, 1)
         finalize(stream, self._streams.add, None, -1)  # when the response is freed, however it ends
         return ApiResponse(

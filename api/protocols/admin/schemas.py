@@ -206,7 +206,7 @@ class Report(Struct, kw_only=True):
     reasons: Annotated[Sequence[str], Meta(description="Why the node is not ready.")]
     warnings: list[str]
     bootstrap_warnings: Annotated[
-        Sequence[str], Meta(description="The warnings about members that need `--no-bootstrap`.")
+        Sequence[str], Meta(description="The warnings about members that still run with `--bootstrap`.")
     ] = ()
     findings: list[HealthFinding]
     healthy_peers: Annotated[

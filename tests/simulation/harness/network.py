@@ -364,6 +364,9 @@ class SimTransport:
     def connected_addresses(self) -> dict[str, str]:
         return {peer: connection.address for peer, connection in self._out.items() if connection.up}
 
+    def peers_with_other_members(self) -> list[str]:
+        return []
+
     def suggest_address(self, peer: str, ip: str) -> None:
         if self._knows_address(peer) or ip != self._network.address_of(peer):
             return

@@ -82,6 +82,9 @@ spec:
         {{- $settings := deepCopy .Values.settings }}
         {{- /* Left out if empty, so that deleting the line after the upgrade restarts no pod. */}}
         {{- if not $settings.upgrade_hold }}{{ $_ := unset $settings "upgrade_hold" }}{{ end }}
+        {{- if and (eq (int .Values.replicas) 1) (not (hasKey $settings "bootstrap")) }}
+          {{- $_ := set $settings "bootstrap" true }}
+        {{- end }}
         {{- if eq .Values.ipFamily "IPv6" }}
           {{- $_ := set $settings "listen" "[::]:8080" }}
           {{- $_ := set $settings "probe_listen" "[::]:8081" }}
