@@ -12,6 +12,7 @@ ARTEMIS = Path(sys.executable).with_name("artemis")
 SERVER_COMMANDS = (
     "config check",
     "convert-config old.toml new.toml",
+    "member install .",
     "recover",
     "snapshot restore old.toml",
     "tls init cluster n1=127.0.0.1:8443",

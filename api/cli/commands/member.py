@@ -4,20 +4,40 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from artemis.api.cli.api_client import read, write
+from artemis.api.cli.commands.snapshots import report_restore, restore_data_dir
+from artemis.api.cli.extras import require_extra
 from artemis.api.cli.options import CliGroup
 from artemis.api.cli.output import EXIT_UNKNOWN, CommandError, hint, show, table, warn
 from artemis.api.cli.permissions import is_denied
+from artemis.api.cli.streams import FILE_OR_DASH
 from artemis.api.config.addresses import NAME, NAME_RULE, Address
 from artemis.errors import ArtemisError, InvalidInput
 
+if TYPE_CHECKING:
+    from artemis.api.cli.directories.cluster import ClusterDirectory
 
-@click.group("member", cls=CliGroup, short_help="Add, replace and remove members.")
+_DIRECTORY = click.option(
+    "--directory",
+    type=click.Path(path_type=Path, exists=True, file_okay=False),
+    metavar="PATH",
+    help="The cluster's directory from artemis tls init. The members' directories in it are updated.",
+)
+_CLIENT_PORT = click.option(
+    "--client-port",
+    type=click.IntRange(1, 65535),
+    metavar="PORT",
+    help="With --directory: the member's port for clients. [default: 1000 below PORT; a member keeps its own]",
+)
+
+
+@click.group("member", cls=CliGroup, short_help="Install, add, replace and remove members.")
 def member() -> None:
     """List the members of the cluster, and change them one at a time.
 
@@ -59,31 +79,84 @@ def _role(each: Mapping[str, Any]) -> str:
 @click.argument("node_id", metavar="ID")
 @click.argument("address", metavar="HOST:PORT")
 @click.option("--read-replica", is_flag=True, help="Keep the member a learner (non-voter) permanently.")
-def add(node_id: str, address: str, read_replica: bool) -> None:
-    """Add a member, and print how to start it. The other members connect to it at HOST:PORT.
+@_DIRECTORY
+@_CLIENT_PORT
+def add(node_id: str, address: str, read_replica: bool, directory: Path | None, client_port: int | None) -> None:
+    """Add a member. The other members connect to it at HOST:PORT.
 
-    It joins as a learner, and becomes a voter once it has kept up with the log for ten seconds.
+    With --directory, this writes the member's directory: copy it to its machine, and run its command install. Without,
+    it prints how to start the member. It joins as a learner, and becomes a voter once it has kept up with the log for
+    ten seconds.
 
-    Example: artemis member add n4 10.0.0.4:9080
+    Example: artemis member add n4 10.0.0.4:9443 --directory cluster
     """
-    _add(node_id, address, ["--read-replica"] if read_replica else [])
+    raft = _check_member("ID", node_id, address)
+    if files := _open(directory, client_port):
+        files.add(node_id, raft, client_port, _own_settings(_optional_report(), read_replica))
+    _add(node_id, address, files, read_replica=read_replica)
 
 
-def _add(node_id: str, address: str, flags: Sequence[str] = ()) -> None:
-    found = write("members/change", {"id": node_id, "change": "add", "address": address}).content
-    peers = ",".join(f"{each['node_id']}={each['address']}" for each in found["members"] if each.get("address"))
+def _check_member(field: str, node_id: str, address: str) -> Address:
+    if not re.fullmatch(NAME, node_id):
+        raise InvalidInput(field, f"must be {NAME_RULE}")
+    try:
+        return Address(address)
+    except ValueError as exc:
+        raise InvalidInput("address", str(exc)) from exc
+
+
+def _open(directory: Path | None, client_port: int | None = None) -> ClusterDirectory | None:
+    if directory is None:
+        if client_port is not None:
+            raise click.UsageError("--client-port requires --directory")
+        return None
+    require_extra("server", "--directory")
+    from artemis.api.cli.directories.cluster import ClusterDirectory
+
+    return ClusterDirectory(directory, read("status/report")["members"])
+
+
+def _change(change: str, node_id: str, files: ClusterDirectory | None = None, **fields: str) -> Mapping[str, Any]:
+    """Change a member in the cluster and then in its directory, and return the response."""
+    found = write("members/change", {"id": node_id, "change": change, **fields}).content
+    try:
+        if files is not None:
+            files.save(found["members"], found["removed"])
+    except CommandError as exc:
+        text = f"the cluster is changed, but its directory is not: {exc}; repeat the command"
+        raise CommandError(text, EXIT_UNKNOWN) from exc
+    return found
+
+
+def _hold(report: Mapping[str, Any]) -> str | None:
+    return report.get("rollback_version") if report.get("upgrade_hold_members") else None
+
+
+def _own_settings(report: Mapping[str, Any], read_replica: bool) -> dict[str, object]:
+    """Return what a new member needs beyond the shared settings. The hold may be set only on the members' machines."""
+    hold = _hold(report)
+    return {"read_replica": read_replica or None} | ({"upgrade_hold": hold} if hold else {})
+
+
+def _add(node_id: str, address: str, files: ClusterDirectory | None, *, read_replica: bool = False) -> None:
+    found = _change("add", node_id, files, address=address)
     report = _optional_report()
-    hold = report.get("rollback_version") if report.get("upgrade_hold_members") else None
-    if hold:
-        flags = [*flags, "--upgrade-hold", hold]
-    start = shlex.join(("artemis-node", "--node-id", node_id, "--raft-listen", address, "--peers", peers, *flags))
-    hint(f"{node_id} is added. Start it with an empty data directory, its own --listen, and the shared settings:")
-    warnings = report.get("bootstrap_warnings", [])
-    show({**found, "start": start, "warnings": warnings}, [start])
+    hold, warnings = _hold(report), report.get("bootstrap_warnings", [])
+    if files is not None:
+        path = str(files.path / node_id)
+        hint(f"{node_id} is added. Copy this directory to its machine, and run sudo ./install in it:")
+        show({**found, "directory": path, "warnings": warnings}, [path])
+    else:
+        peers = ",".join(f"{each['node_id']}={each['address']}" for each in found["members"] if each.get("address"))
+        flags = [*(["--read-replica"] if read_replica else []), *(["--upgrade-hold", hold] if hold else [])]
+        start = shlex.join(("artemis-node", "--node-id", node_id, "--raft-listen", address, "--peers", peers, *flags))
+        hint(f"{node_id} is added. Start it with an empty data directory, its own --listen, and the shared settings:")
+        show({**found, "start": start, "warnings": warnings}, [start])
     for warning in warnings:
         hint(f"warning: {warning}")
     if hold:
-        warn(f"The upgrade is held. To finalize it later, also restart {node_id} without --upgrade-hold.")
+        step = f"restart {node_id} without --upgrade-hold" if files is None else f"remove upgrade_hold from {node_id}"
+        warn(f"The upgrade is held. To finalize it later, also {step}.")
 
 
 def _optional_report() -> Mapping[str, Any]:
@@ -110,25 +183,29 @@ def _warn_of_finalization(report: Mapping[str, Any], removed: str) -> None:
 
 @member.command()
 @click.argument("node_id", metavar="ID")
-def promote(node_id: str) -> None:
+@_DIRECTORY
+def promote(node_id: str, directory: Path | None) -> None:
     """Make a learner a voter now. Otherwise it is promoted once it has kept up for ten seconds.
 
     Example: artemis member promote n4
     """
-    _change("promote", node_id, "is a voter")
+    show(_change("promote", node_id, _open(directory)), [f"{node_id} is a voter"])
 
 
 @member.command()
 @click.argument("node_id", metavar="ID")
-def remove(node_id: str) -> None:
+@_DIRECTORY
+def remove(node_id: str, directory: Path | None) -> None:
     """Remove the member ID.
 
     Its node stops when it learns of the removal. The ID can be added again, with an empty data directory.
 
-    Example: artemis member remove n2
+    Example: artemis member remove n2 --directory cluster
     """
     report = _optional_report()
-    _change("remove", node_id, "is removed")
+    if files := _open(directory):
+        files.remove(node_id)
+    show(_change("remove", node_id, files), [f"{node_id} is removed"])
     _warn_of_finalization(report, node_id)
 
 
@@ -136,36 +213,37 @@ def remove(node_id: str) -> None:
 @click.argument("old", metavar="OLD_ID")
 @click.argument("new", metavar="NEW_ID")
 @click.argument("address", metavar="HOST:PORT")
-def replace(old: str, new: str, address: str) -> None:
-    """Remove the dead member OLD_ID, add NEW_ID, and print how to start it.
+@_DIRECTORY
+@_CLIENT_PORT
+def replace(old: str, new: str, address: str, directory: Path | None, client_port: int | None) -> None:
+    """Remove the dead member OLD_ID, and add NEW_ID as the command add does.
 
     To replace a running member, add the new one first, and remove the old one once the new one is a voter.
 
-    Example: artemis member replace n2 n5 10.0.0.5:9080
+    Example: artemis member replace n2 n5 10.0.0.5:9443 --directory cluster
     """
-    report = _check_replacement(old, new, address)
-    write("members/change", {"id": old, "change": "remove"})
+    raft = _check_member("NEW_ID", new, address)
+    report = _check_replacement(old, new, raft)
+    if files := _open(directory, client_port):
+        files.remove(old)
+        is_replica = files.is_read_replica(old) or files.is_read_replica(new)  # the latter in a repetition
+        files.add(new, raft, client_port, _own_settings(report, is_replica))
+    _change("remove", old)
     hint(f"{old} is removed.")
     _warn_of_finalization(report, old)
     try:
-        _add(new, address)
+        _add(new, address, files)
     except ArtemisError as exc:
         raise CommandError(
             f"{old} is removed, but {new} is not added: {exc}; repeat the command", EXIT_UNKNOWN
         ) from exc
 
 
-def _check_replacement(old: str, new: str, address: str) -> Mapping[str, Any]:
+def _check_replacement(old: str, new: str, wanted: Address) -> Mapping[str, Any]:
     """Detect up front the errors that the cluster would report only after the irreversible removal.
 
     Returns the status report.
     """
-    if not re.fullmatch(NAME, new):
-        raise InvalidInput("NEW_ID", f"must be {NAME_RULE}")
-    try:
-        wanted = Address(address)
-    except ValueError as exc:
-        raise InvalidInput("address", str(exc)) from exc
     found = read("status/report")
     if new in (old, *found["removed"]) and not found.get("cluster_id"):
         rule = "can be used again once the cluster has an id; until then use another id"
@@ -189,13 +267,57 @@ def _check_replacement(old: str, new: str, address: str) -> Mapping[str, Any]:
 @member.command()
 @click.argument("node_id", metavar="ID")
 @click.argument("address", metavar="HOST:PORT")
-def move(node_id: str, address: str) -> None:
+@_DIRECTORY
+@_CLIENT_PORT
+def move(node_id: str, address: str, directory: Path | None, client_port: int | None) -> None:
     """Change the Raft address of the member ID to HOST:PORT. Then start it there.
 
-    Example: artemis member move n2 10.0.0.9:9080
+    With --directory, its settings and its certificate get the new address: copy its directory, and install it again.
+
+    Example: artemis member move n2 10.0.0.9:9443 --directory cluster
     """
-    write("members/change", {"id": node_id, "change": "move", "address": address})
+    raft = _check_member("ID", node_id, address)
+    if files := _open(directory, client_port):
+        files.move(node_id, raft, client_port)
+    _change("move", node_id, files, address=address)
     show({"id": node_id, "address": address}, [f"{node_id} is at {address}"])
+
+
+@member.command(short_help="Install a member's directory under systemd.")
+@click.argument("directory", type=click.Path(path_type=Path, exists=True, file_okay=False))
+@click.option("--restore", "backup", type=FILE_OR_DASH, help="Initialize the member's data from this backup.")
+@click.option("--replace", is_flag=True, help="With --restore: move existing data aside.")
+@click.option("--rejoin", is_flag=True, help="The member has lost its data: copy the state from the other members.")
+@click.option("--bootstrap", is_flag=True, help="The only member has lost its data: start a new, empty cluster.")
+@click.option("--force", is_flag=True, help="Discard edits in /etc/artemis, and restore into other voters.")
+def install(directory: Path, backup: str | None, replace: bool, rejoin: bool, bootstrap: bool, force: bool) -> None:
+    """Install the member in DIRECTORY on this machine, and start it as the systemd service artemis. Requires root.
+
+    The command install in that directory runs this. Settings and certificates go to /etc/artemis, and the data to
+    /var/lib/artemis, where it is never overwritten. Repeat it to apply new settings or certificates. The first
+    installation of a cluster's only member bootstraps the cluster.
+
+    Example: artemis member install n1 --restore artemis.backup
+    """
+    require_extra("server", "member install")
+    from artemis.api.cli.directories.installation import Installation
+
+    flags = [flag for flag, is_given in (("--rejoin", rejoin), ("--bootstrap", bootstrap)) if is_given]
+    if len(flags) > (0 if backup else 1):
+        raise click.UsageError("give only one of --restore, --rejoin and --bootstrap")
+    if replace and not backup:
+        raise click.UsageError("--replace requires --restore")
+    installation = Installation(directory, force=force)
+    config = installation.config
+    if bootstrap and len(config.peers) > 1:
+        raise click.UsageError("--bootstrap is for a cluster of one; several empty members bootstrap by themselves")
+    installation.prepare()
+    restored = restore_data_dir(backup, config, replace=replace, force=force) if backup else None
+    installation.start(flags, is_restored=restored is not None)
+    if restored is not None:
+        report_restore(restored, config, "The cluster forms once all of them are running.")
+    else:
+        show({"node_id": config.node_id}, [f"{config.node_id} is running: see systemctl status artemis"])
 
 
 @click.group("leader", cls=CliGroup, short_help="Transfer leadership.")
@@ -215,7 +337,7 @@ def transfer_leadership(node_id: str) -> None:
     """
     if not node_id:
         node_id = healthiest_follower(read("status/report"))
-    _change("lead", node_id, "leads")
+    show(_change("lead", node_id), [f"{node_id} leads"])
 
 
 def healthiest_follower(report: Mapping[str, Any]) -> str:
@@ -229,7 +351,3 @@ def healthiest_follower(report: Mapping[str, Any]) -> str:
     # the others.
     troubled = [each.get("member") for each in report.get("findings", ()) if each["severity"] != "warning"]
     return min(others, key=troubled.count)
-
-
-def _change(change: str, node_id: str, outcome: str) -> None:
-    show(write("members/change", {"id": node_id, "change": change}).content, [f"{node_id} {outcome}"])

@@ -19,7 +19,12 @@ from tests.support.command_line import SERVER_COMMANDS
 from tests.support.paths import ROOT
 
 EXTRAS = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["optional-dependencies"]
-SERVER_MODULES = ("api.cli.node", "api.cli.authority", "api.cli.convert.java")
+SERVER_MODULES = (
+    "api.cli.node",
+    "api.cli.authority",
+    "api.cli.convert.java",
+    *(f"api.cli.directories.{name}" for name in ("certificates", "cluster", "files", "installation")),
+)
 """Modules of ``artemis`` that only ``SERVER_COMMANDS`` import."""
 SERVER_IMPORTS = ("consensus.storage.restore",)
 """What else only those commands import."""
