@@ -164,7 +164,10 @@ class Bootstrap:
             return f"no data yet: waiting for a member of its cluster{advice}"
         if differing := self.identities.transport.peers_with_other_members():
             ours = ", ".join(sorted((self.core.node_id, *self.configured)))
-            return f"the peers setting of {', '.join(differing)} differs from this member's, which lists {ours}"
+            return (
+                f"the list of members on {', '.join(differing)} differs from this node's peers ({ours}): set the same"
+                " peers everywhere or, if the cluster is running, add this node (artemis member add)"
+            )
         if others := [peer for peer in sorted(self._empty) if not self._has_same_backup(peer)]:
             return f"this member and {', '.join(others)} were not restored from the same backup"
         if missing := [peer for peer in self.core.peers() if peer not in self._empty]:

@@ -167,6 +167,13 @@ def test_a_member_starts_with_its_old_configuration_and_data(comparison, tmp_pat
         start_and_stop(installation, tmp_path / "log", port, f"--config={config}")
 
 
+def test_the_release_reads_the_directory_of_this_version(comparison, tmp_path):
+    done = comparison.new.run("artemis", "tls", "init", tmp_path, "n1=127.0.0.1:8443", "--backup-dir", tmp_path / "b")
+    assert done.returncode == 0, done.stderr
+    done = comparison.old.run("artemis", "config", "check", "member.toml", cwd=tmp_path / "n1")
+    assert done.returncode == 0, done.stderr
+
+
 def test_convert_config_keeps_its_results(comparison, tmp_path):
     (tmp_path / "java.properties").write_text(JAVA_PROPERTIES)
     settings = []

@@ -57,6 +57,8 @@ class Estate:
             *("--check-networks=10.0.0.0/24", f"--dns-listen={address}:8600", "--dns-allowed=10.0.0.0/24"),
             "--dns-domain=consul",
         ]
+        if len(self.members) == 1:
+            flags.append("--bootstrap")
         if self.trusts_proxy:
             (settings,) = blocks("load-balancers.md", "HAProxy", "toml")
             file = self.file(f"{name}.toml", settings.replace("10.0.0.9", self.proxy))

@@ -41,9 +41,7 @@ class Machine:
             return None
         if line == "systemctl restart artemis":
             self.restart()
-        elif line == "systemctl reload-or-restart artemis":
-            self.reload()
-        return f"StatusText={self.status()}\n" if line.startswith("systemctl show") else ""
+        return "StatusText=ready: leader\n" if line.startswith("systemctl show") else ""
 
     def restart(self) -> None:
         """Work out the command line of the unit, as systemd does."""
@@ -52,9 +50,3 @@ class Machine:
         name, _, value = (file.read_text() if file.exists() else unit["Environment"]).partition("=")
         program, *words = shlex.split(unit["ExecStart"].replace(f"${name}", value))
         self.starts.append([program, *(f"{self.root}{word}" if word.startswith("/") else word for word in words)])
-
-    def reload(self) -> None:
-        """Called for a reload. This mock has no process."""
-
-    def status(self) -> str:
-        return "ready: leader"

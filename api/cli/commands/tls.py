@@ -65,13 +65,13 @@ def init(directory: Path, members: tuple[str, ...], check_networks: tuple[str, .
     networks = _networks(check_networks)
     cluster.create(directory, clients, {"check_networks": networks or None, "backup_dir": backup_dir})
     first_id, first_address = next(iter(clients.items()))
-    flags = " --bootstrap" if len(clients) == 1 else ""
+    flags = ", the first time with --bootstrap" if len(clients) == 1 else ""
     lines = [
         f"Copy each directory in {directory} to its machine, and run sudo ./install in it.",
         f"Then create a token for yourself, as root on the machine of {first_id}:",
         f"  artemis token create operator --right admin --server {shlex.quote(f'https://{first_address}')}"
         " --cacert /etc/artemis/ca.pem --token-file /var/lib/artemis/admin-token",
-        f"Without systemd, start artemis-node --config member.toml{flags}, whose token is in data/admin-token.",
+        f"Without systemd, start artemis-node --config member.toml{flags}. Its token is in data/admin-token.",
     ]
     if not networks:
         lines.append("HTTP, TCP and gRPC health checks are refused until you set check_networks in each member.toml.")

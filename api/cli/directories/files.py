@@ -88,7 +88,9 @@ class SettingsFile:
         found = {}
         with usage_errors():
             for key, given in sources.from_values(self.path, self.values):
-                for relative, path in () if key in WRITTEN_PATHS else given.relative_paths:
+                if key in WRITTEN_PATHS:
+                    continue
+                for relative, path in given.relative_paths:
                     if ".." in relative.parts:
                         raise ConfigError(f"{given.source} = {given.text}: must be in this directory, or absolute")
                     found[relative] = read(path)

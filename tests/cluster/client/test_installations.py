@@ -112,6 +112,7 @@ SCRIPT = """
 2 member move n9 127.0.0.1:{free}
 2 member replace n9 n8 127.0.0.1:{free}
 2 member remove n9
+2 member install missing
 2 member add n1 127.0.0.1:{free}
 0 bridge eureka {node}/eureka --dry-run
 3 bridge consul {node} --dry-run

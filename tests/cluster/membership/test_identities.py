@@ -32,7 +32,7 @@ def test_a_former_member_is_rejected_by_a_new_cluster_with_the_same_names(operat
     former_id = operator.report("n3")["cluster_id"]
     cluster.kill(*cluster.ids)
     operator.empty("n1", "n2")
-    operator.start_alone("n1")
+    operator.start_alone("n1", "--bootstrap")
     cluster.wait_ready(["n1"])
     operator.add("n1", "n2")
     term = operator.report("n1")["term"]
@@ -55,28 +55,37 @@ def test_a_former_member_is_rejected_by_a_new_cluster_with_the_same_names(operat
 @pytest.mark.slow
 def test_a_member_that_bootstrapped_alone_does_not_do_so_again(operator):
     cluster = operator.cluster
-    operator.start_alone("n1")
+    operator.start_alone("n1", "--bootstrap")
     cluster.wait_ready(["n1"])
     operator.register("n1", "kept")
-    assert "--no-bootstrap" in operator.add("n1", "n2")
-    assert "--no-bootstrap" in operator.add("n2", "n3")
-    assert "--no-bootstrap" in operator.run("n2", "status")[1]
-    assert "--no-bootstrap" in cluster.text("n1", "/readyz?verbose")
+    assert "without --bootstrap" in operator.add("n1", "n2")
+    assert "without --bootstrap" in operator.add("n2", "n3")
+    assert "without --bootstrap" in operator.run("n2", "status")[1]
+    assert "without --bootstrap" in cluster.text("n1", "/readyz?verbose")
 
     cluster.kill(*cluster.ids)
     operator.empty("n1")
-    operator.start_alone("n1", "--no-bootstrap")
-    until(lambda: "bootstrap is false" in cluster.text("n1", "/readyz?verbose"))
+    operator.start_alone("n1")
+    until(lambda: "once with --bootstrap" in cluster.text("n1", "/readyz?verbose"))
     assert operator.register("n1", "lost")["x-artemis-outcome"] == "not-applied"
     cluster.restart("n2")
     cluster.restart("n3")
     assert cluster.nodes["n1"].wait(30) == EXIT_FATAL
     assert "--rejoin" in cluster.nodes["n1"].log_tail()
 
-    operator.start_alone("n1", "--no-bootstrap", "--rejoin")
+    operator.start_alone("n1", "--rejoin")
     cluster.wait_ready()
     assert operator.report("n1")["instances"] == 1
     assert "bootstrap" not in operator.run("n2", "status")[1]
+
+
+def test_a_waiting_member_says_why(operator):
+    cluster = operator.cluster
+    operator.start_alone("n1")
+    until(lambda: "start this node once with --bootstrap" in cluster.text("n1", "/readyz?verbose"))
+    cluster.restart("n2")
+    reason = "the list of members on n1 differs from this node's peers (n1, n2, n3)"
+    until(lambda: reason in cluster.text("n2", "/readyz?verbose"))
 
 
 @pytest.mark.slow

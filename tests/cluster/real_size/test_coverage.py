@@ -25,8 +25,8 @@ INDEPENDENT_OF_SIZE = {
     "host list": "tests/contract/test_consul_hosts.py lists more than one page holds",
     "region export, region unexport, region import, region remove": "changes one link",
     "failover set, failover unset": "changes one policy",
-    "tls init, tls issue, tls revoke, member install, config check, config print, config reload": "uses no data of the registry",
-    "convert-config, xds-bootstrap, completion": "uses no data of the registry",
+    "tls init, tls issue, tls revoke, config check, config print, config reload": "uses no data of the registry",
+    "member install, convert-config, xds-bootstrap, completion": "uses no data of the registry",
     "bridge": "tests/cluster/bridge/test_bridge_*.py move more than its batches hold",
 }
 

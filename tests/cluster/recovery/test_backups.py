@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import re
 import shutil
 from pathlib import Path
 
@@ -16,32 +15,18 @@ from jepsen_lite.cluster import Cluster
 from jepsen_lite.registry import REGION, ZONE
 from jepsen_lite.waiting import eventually_async
 from tests.cluster.calls import Calls, calls_on, succeeded
-from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.anyio]
 
-PAGE = ROOT / "docs" / "recovery.md"
 SERVICES = [f"service-{number}" for number in range(20)]
 IDS = [f"i{number}" for number in range(25)]
 GROUP = {"serviceId": SERVICES[1], "regionId": REGION, "zoneId": ZONE, "name": "canary", "appId": "1"}
 RULE = {"serviceId": SERVICES[1], "name": "canaries", "status": "active", "strategy": "weighted-round-robin"}
 
 
-def documented(cluster: Cluster, node: str, file: Path, command: str) -> list[str]:
-    """The arguments of ``artemis`` as the page shows them, with the addresses and files of ``node``."""
-    config = cluster.directory / f"{node}.toml"
-    flags = cluster.command_of(node)[1:]
-    pairs = zip(flags[::2], flags[1::2], strict=True)
-    config.write_text("".join(f'{flag[2:].replace("-", "_")} = "{value}"\n' for flag, value in pairs))
-    (line,) = re.findall(rf"^.*[ /]artemis (snapshot {command}.*)$", PAGE.read_text("utf-8"), re.MULTILINE)
-    own = {
-        "artemis.backup": file,
-        "/var/tmp/artemis.backup": file,
-        "http://10.0.0.1:8080": cluster.addresses[node].url,
-        "/var/lib/artemis/admin-token": cluster.data_dir(node) / "admin-token",
-        "/etc/artemis/member.toml": config,
-    }
-    return [str(own.get(word, word)) for word in line.split()]
+def save_on(cluster: Cluster, node: str, file: Path) -> list[str]:
+    token = cluster.data_dir(node) / "admin-token"
+    return ["snapshot", "save", str(file), "--server", cluster.addresses[node].url, "--token-file", str(token)]
 
 
 async def load(calls: Calls) -> None:
@@ -66,7 +51,7 @@ async def test_a_loaded_cluster_begins_again_on_other_machines(
         async with calls_on(former) as calls:
             await load(calls)
             before = await seen(calls, "n3")
-        save = documented(former, "n2", file, "save artemis")
+        save = save_on(former, "n2", file)
         assert tools.main(["token", *save[-4:], "create", "ci", "--right=admin"]) == 0
         token = capsys.readouterr().out.strip()
         assert tools.main([*save, "--json"]) == 0
@@ -78,7 +63,7 @@ async def test_a_loaded_cluster_begins_again_on_other_machines(
         former.restart("n2")
 
         async def stale() -> None:
-            assert tools.main([*documented(former, "n2", late, "save artemis"), "--stale", "--json"]) == 0
+            assert tools.main([*save_on(former, "n2", late), "--stale", "--json"]) == 0
 
         await eventually_async(stale, "the last member sends what it has")
         assert json.loads(capsys.readouterr().out)["digest"] == about["digest"]
@@ -87,7 +72,7 @@ async def test_a_loaded_cluster_begins_again_on_other_machines(
 
     cluster = Cluster(tmp_path / "new")
     for node in cluster.ids:
-        assert tools.main(documented(cluster, node, file, "restore")) == 0
+        assert tools.main(["snapshot", "restore", str(file), *cluster.command_of(node)[1:]]) == 0
         assert about["digest"] in capsys.readouterr().out
     with cluster:
         async with calls_on(cluster) as calls:

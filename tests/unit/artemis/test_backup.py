@@ -53,14 +53,22 @@ def test_a_backup_with_a_damaged_or_missing_byte_is_refused() -> None:
         backup.decode(data + b"\0")
 
 
+@pytest.mark.parametrize(("log_format", "file_format"), [(12, 1), (13, 2)])
+def test_a_backup_names_its_members_from_format_13(log_format: int, file_format: int) -> None:
+    members = (backup.Member("n1", "a:1", True), backup.Member("n2", None, False))
+    data = b"".join(backup.encode(LABEL, snapshots.busy(log_format=log_format).registry.freeze(), members))
+    assert (data[len(backup.MAGIC)], backup.decode(data).members) == (file_format, members if log_format == 13 else ())
+
+
 def test_a_backup_of_a_newer_version_is_refused_with_both_numbers() -> None:
     def changed(position: int) -> bytes:
         """Return the backup with the format number at ``position`` incremented, and with a valid checksum."""
         body = data[:position] + bytes((data[position] + 1,)) + data[position + 1 : -16]
         return body + blake2b(body, digest_size=16).digest()
 
-    data = saved(busy().registry)
-    with pytest.raises(DataDamaged, match="its format is 2, this one reads 1"):
+    label = backup.Label("lab", "n1", "0.2.0", 1)
+    data = b"".join(backup.encode(label, busy().registry.freeze(), [backup.Member("n1", None, True)]))
+    with pytest.raises(DataDamaged, match="its format is 3, this one reads 2"):
         backup.decode(changed(len(backup.MAGIC)))
     newer = data.index(snapshot.MAGIC + bytes((snapshot.SNAPSHOT_FORMAT,))) + len(snapshot.MAGIC)
     formats = f"its format is {snapshot.SNAPSHOT_FORMAT + 1}, this version reads 2 to {snapshot.SNAPSHOT_FORMAT}"

@@ -1,7 +1,6 @@
 """The image's defaults rank below a settings file, and no deployment chooses the access mode for its user."""
 
 import tomllib
-from pathlib import Path
 
 import pytest
 import yaml
@@ -39,7 +38,11 @@ def test_the_image_sets_no_variable_that_overrides_a_file():
 def test_the_file_of_tls_init_wins_over_the_image(tmp_path, image):
     assert tools.main(["tls", "init", str(tmp_path / "cluster"), "n1=10.0.0.1:8443"]) == 0
     config = load({}, image, str(tmp_path / "cluster" / "n1" / "member.toml"))
-    assert (config.http.access.mode, config.data_dir, config.listen) == ("enforce", Path("data"), "10.0.0.1:8443")
+    assert (config.http.access.mode, config.data_dir, config.listen) == (
+        "enforce",
+        tmp_path / "cluster/n1/data",
+        "10.0.0.1:8443",
+    )
     assert (config.log_format, config.http.probe_listen) == ("json", "0.0.0.0:8081"), "the other defaults still apply"
 
 
