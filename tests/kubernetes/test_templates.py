@@ -118,6 +118,11 @@ def test_with_ipv6_nothing_is_left_on_ipv4():
     }
 
 
+def test_a_single_replica_bootstraps_unless_its_settings_forbid_it():
+    cases = {"replicas": 1}, {"replicas": 1, "settings": {"bootstrap": False}}
+    assert [config_of(rendered(values)).bootstrap for values in cases] == [True, False]
+
+
 @pytest.mark.parametrize("claim", ["", "shared"])
 def test_backups_go_to_a_writable_volume(claim):
     objects = rendered({"backup": {"enabled": True, "existingClaim": claim}})

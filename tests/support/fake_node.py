@@ -108,7 +108,8 @@ class FakeNode:
 
 
 def main(arguments: list[str]) -> None:
-    flags = dict(zip(arguments[::2], arguments[1::2], strict=True))
+    pairs = [each for each in arguments if each != "--bootstrap"]
+    flags = dict(zip(pairs[::2], pairs[1::2], strict=True))
     node = FakeNode(flags["--node-id"], Path(flags["--data-dir"]), os.environ.get("FAKE_BUG", ""))
     host, _, port = flags["--listen"].partition(":")
 

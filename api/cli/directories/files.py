@@ -96,6 +96,18 @@ class SettingsFile:
                     found[relative] = read(path)
         return found
 
+    def copied_to(self, directory: Path) -> SettingsFile:
+        """Return the file for ``directory``, in which the paths of ``named_files`` are absolute."""
+        changes: dict[str, object] = {}
+        with usage_errors():
+            for key, given in sources.from_values(self.path, self.values):
+                copies = {path: directory / relative for relative, path in given.relative_paths}
+                if copies and isinstance(given.value, tuple):
+                    changes[key] = [str(copies.get(path, path)) for path in given.value]
+                elif copies:
+                    changes[key] = str(copies[given.value])
+        return SettingsFile(directory / SETTINGS, self.with_values(changes).text)
+
     def save(self) -> None:
         write(self.path, self.text.encode())
 

@@ -43,7 +43,8 @@ class Installation:
                 raise CommandError(f"{source.path}: {key} must be an absolute path under systemd", EXIT_USAGE)
         self.config = source.config()
         self._files = source.named_files()
-        self._settings = SettingsFile(self._etc / SETTINGS, source.text)
+        # With absolute paths, the commands of version 0.9.0 also work from any directory after a rollback.
+        self._settings = source.copied_to(self._etc)
         self._unit = self._unit_text()
         if not os.access(ROOT / "etc", os.W_OK):
             raise CommandError(f"{ROOT / 'etc'} is not writable: run this as root", EXIT_USAGE)

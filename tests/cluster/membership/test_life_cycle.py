@@ -137,8 +137,8 @@ def working(client):
     def work():
         while not stop.wait(0.1):
             try:
-                client.kv.put("shop/round", str(len(rounds)))
-                rounds.append(client.kv.get("shop/round").text)
+                client.keys.put("shop/round", b"%d" % len(rounds))
+                rounds.append(client.keys.get("shop/round").value)
             except ArtemisError as exc:
                 failures.append(exc)
 
@@ -150,7 +150,7 @@ def working(client):
         stop.set()
         thread.join()
     assert (failures, len(rounds) > 50) == ([], True)
-    assert rounds == [str(number) for number in range(len(rounds))]
+    assert rounds == [b"%d" % number for number in range(len(rounds))]
 
 
 def test_a_cluster_is_founded_changed_and_restored_as_the_manual_says(tmp_path, monkeypatch, capsys):
@@ -199,8 +199,8 @@ def test_a_cluster_is_founded_changed_and_restored_as_the_manual_says(tmp_path, 
             reader.follow(restore.replace("n1", f"n{number}").replace("127.0.0.1", f"127.0.0.{number}"))
         reader.wait_for_voters(1, 3, 4)
         until(lambda: reader.ask("status"), seconds=READY_S)
-        assert [client.kv.get(f"shop/{name}").text for name in ("currency", "round")] == ["EUR", rounds[-1]]
-        client.kv.put("shop/round", "restored")
+        assert [client.keys.get(f"shop/{name}").value for name in ("currency", "round")] == [b"EUR", rounds[-1]]
+        client.keys.put("shop/round", b"restored")
         assert reader.commands == 33
 
         # The examples of tokens need a secure cluster too.

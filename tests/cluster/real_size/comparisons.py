@@ -316,7 +316,8 @@ def debug(run, record):
 @compares("snapshot inspect")
 def backup(run, record):
     saved = json.loads(run("snapshot save artemis.backup --json").out)
-    assert json.loads(run("snapshot inspect artemis.backup --json").out) == saved
+    inspected = json.loads(run("snapshot inspect artemis.backup --json").out)
+    assert (inspected.pop("members")[0]["node_id"], inspected) == ("n1", saved)
     expected = len(record.instances), len(record.keys), len(record.tokens), len(record.pulled_out)
     assert (saved["instances"], saved["keys"], saved["tokens"], saved["operations"]) == expected
     key_export(run, record, "--from-backup artemis.backup")

@@ -94,7 +94,7 @@ def test_the_python_client_says_that_there_are_more_reasons(aged):
 
 
 @pytest.mark.parametrize(
-    "command", ["snapshot restore artemis.backup", "recover --confirm artemis"], ids=["restore", "recover"]
+    "command", ["snapshot restore artemis.backup --force", "recover --confirm artemis"], ids=["restore", "recover"]
 )
 def test_a_new_cluster_has_the_whole_record(aged, run, monkeypatch, tmp_path, command):
     if command.startswith("recover"):

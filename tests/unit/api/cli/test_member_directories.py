@@ -234,6 +234,7 @@ def test_an_installed_member_needs_nothing_from_its_directory(machine, tmp_path)
     ((_, *flags),) = machine.starts
     assert flags == ["--config", str(machine.etc / "member.toml")]
     config = load({}, {}, flags[1])
+    assert settings(machine.etc)["tls_key_file"] == str(machine.etc / "key.pem")
     assert (config.data_dir, config.backup.dir) == (machine.data_dir, backups_dir)
     assert load_certificates(config).problems() == []
     assert {f"chown artemis: {backups_dir}", "systemctl enable artemis"} <= set(machine.calls)
