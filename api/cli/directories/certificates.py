@@ -19,7 +19,11 @@ def create_ca(directory: Path) -> None:
     if not (directory / "ca-key.pem").exists() and not (directory / "ca.pem").exists():
         issued = CertificateAuthority.create("Artemis").issued
         write(directory / "ca-key.pem", issued.key)
-        write(directory / "ca.pem", issued.certificate)
+        try:
+            write(directory / "ca.pem", issued.certificate)
+        except BaseException:
+            (directory / "ca-key.pem").unlink()  # it has signed nothing, and would block a repetition
+            raise
 
 
 @contextmanager
