@@ -18,6 +18,8 @@ ROOT = Path("/")
 """The root of all installed paths. Tests replace it."""
 
 DATA_DIR = "var/lib/artemis"
+HIDDEN_DIRS = ("home", "root", "run/user", "tmp", "var/tmp")
+"""What ``ProtectHome`` and ``PrivateTmp`` hide from the service. Backups in a private /tmp would vanish with it."""
 USER = "artemis"
 BOOTSTRAP_SECONDS = 60
 """How long a one-member cluster may take to become ready."""
@@ -75,6 +77,11 @@ class Installation:
         program = Path(sysconfig.get_path("scripts")) / "artemis-node"
         if not program.is_file():
             raise CommandError(f"{program} is missing: install Artemis into a virtual environment", EXIT_USAGE)
+        for path in (program, *self._written_directories()):
+            if hidden := [each for each in HIDDEN_DIRS if path.resolve().is_relative_to(ROOT / each)]:
+                raise CommandError(
+                    f"{path}: the service cannot use {ROOT / hidden[0]}; choose another place", EXIT_USAGE
+                )
         text = text.replace("ExecStart=/opt/artemis/bin/artemis-node", f"ExecStart={_quote(str(program))}")
         # With the dash, a missing backup disk does not keep the member from starting.
         writable = " ".join(_quote(f"-{path}") for path in self._written_directories())

@@ -246,6 +246,12 @@ def test_an_installed_member_needs_nothing_from_its_directory(machine, tmp_path)
         assert (done.returncode, done.stderr) == (0, b"")
 
 
+@pytest.mark.parametrize(("place", "code"), [("home/ann", 2), ("tmp", 2), ("var/tmp", 2), ("homes", 0), ("srv", 0)])
+def test_an_installation_refuses_a_backup_directory_that_the_unit_would_hide(machine, place, code):
+    assert artemis(f"tls init other {THREE} --backup-dir {machine.root / place / 'backups'}") == 0
+    assert (machine.install("other/n1"), machine.etc.exists()) == (code, code == 0)
+
+
 def test_only_the_first_installation_of_a_lone_member_bootstraps(machine):
     assert artemis("tls init lone n1=127.0.0.1:8443") == 0
     machine.failing = ("systemctl restart",)
