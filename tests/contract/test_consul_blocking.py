@@ -160,7 +160,12 @@ async def is_waiting(linked, waiting):
 @pytest.mark.parametrize("change", CHANGES_WITHOUT_A_CHECK)
 @pytest.mark.parametrize(
     ("query", "others"),
-    [("", 0), ("?stale", 0), *(pytest.param("", size, marks=pytest.mark.slow) for size in (4_500, 5_500))],
+    [
+        ("", 0),
+        ("?stale", 0),
+        pytest.param("", 4_500, marks=pytest.mark.repetition),
+        pytest.param("", 5_500, marks=pytest.mark.slow),
+    ],
 )
 @played
 async def test_the_list_of_checks_returns_for_an_instance_without_one(change, query, others):

@@ -75,8 +75,14 @@ class Service:
         return {row["Service"]["ID"].partition("-")[0] for row in rows}
 
 
-@pytest.mark.parametrize("shift", [Service.canary, Service.staged, Service.apply])
-@pytest.mark.parametrize("count", [60, pytest.param(1_000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    ("shift", "count"),
+    [
+        *((shift, 60) for shift in (Service.canary, Service.staged, Service.apply)),
+        pytest.param(Service.canary, 1_000, marks=pytest.mark.slow),
+        *(pytest.param(shift, 1_000, marks=pytest.mark.repetition) for shift in (Service.staged, Service.apply)),
+    ],
+)
 def test_the_last_release_costs_no_more_than_the_twentieth(shift, count):
     service = Service()
     management, log = service.linked.node.registry.management, service.linked.cluster.log

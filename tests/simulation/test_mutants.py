@@ -26,7 +26,7 @@ pytestmark = pytest.mark.tools
 CLEAN_SECONDS = 4.0
 TIMEOUT_S = 1800
 """For all mutants together, which can take over ten minutes on a busy machine. Each also has a limit of its own."""
-PER_CHECKER_IN_CI = 3
+PER_CHECKER_IN_CI = 2
 
 
 def checker_of(planted: Mutant) -> tuple[str, ...]:

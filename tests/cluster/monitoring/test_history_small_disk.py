@@ -134,7 +134,7 @@ class Machine(ExitStack):
         return self.cluster.nodes["n1"].state == "running"
 
 
-@pytest.mark.ci_sample(2)
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("state", ["read", "long log", "idle", "stopped"])
 @on_volume(240)
 def test_the_history_gives_way_when_another_file_takes_the_rest_at_once(state):

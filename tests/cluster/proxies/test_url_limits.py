@@ -33,6 +33,7 @@ def haproxy(directory, port, node):
     return ["haproxy", "-db", "-f", str(config)]
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize("library", ["httpx", "aiohttp"])
 @pytest.mark.parametrize("proxy", [nginx, haproxy])
 def test_all_services_stay_current_and_outlast_an_outage(tmp_path, caplog, proxy, library):

@@ -147,7 +147,7 @@ PLANTED = {
 }
 
 
-@pytest.mark.ci_sample(2)
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("name", PLANTED)
 def test_a_planted_difference_is_found(pair, name):
     consul, artemis, target = pair

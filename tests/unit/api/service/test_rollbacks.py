@@ -399,6 +399,7 @@ STOPS = ("none", "old", "all")
 
 
 @pytest.mark.slow
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize("first", STEP_ORDERS, ids="-".join)
 def test_three_releases_in_every_order_follow_the_model(first) -> None:
     chance = random.Random(STEP_ORDERS.index(first))
