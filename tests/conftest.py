@@ -120,7 +120,9 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
 @pytest.fixture(autouse=True)
 def _remove_stream_handlers():
     """A command that runs in this process logs to the test's captured stderr, which is closed after the test."""
+    level = logging.getLogger().level
     yield
+    logging.getLogger().setLevel(level)  # a reload of the settings sets it, and later tests would capture more
     for logger in (logging.getLogger(), logging.getLogger("artemis.client")):
         for handler in [each for each in logger.handlers if type(each) is logging.StreamHandler]:
             logger.removeHandler(handler)

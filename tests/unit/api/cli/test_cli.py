@@ -244,7 +244,7 @@ def test_help_and_reference_list_each_setting_once_and_the_common_ones_first(cap
 def test_a_setting_that_no_guide_mentions_is_advanced() -> None:
     guides = [page for page in DOCS.glob("*.md") if page.stem not in ("architecture", "performance", "upgrading")]
     text = "\n".join(page.read_text("utf-8") for page in guides)
-    assert [key for key in keys_of(common_settings()) if not re.search(rf"`{key}`|\b{key} = ", text)] == []
+    assert [key for key in keys_of(common_settings()) if not re.search(rf"`(--)?{key}`|\b{key} = ", text)] == []
 
 
 def test_version(capsys: pytest.CaptureFixture[str]) -> None:
