@@ -89,6 +89,7 @@ PROBE = {"HTTP": "http://localhost:8080/", "Interval": "10ms"}
 )
 def test_an_identical_registration_changes_nothing_that_a_watcher_sees(api, a, cluster, checks, report, query):
     body = WEB | {"Check": None, "Checks": [each | {"CheckID": f"c{n}"} for n, each in enumerate(checks)]}
+    body["Meta"] = {"a": "1", "b": "2"}
     a.put("service/register", body).raise_for_status()
     if report is not None and checks:
         a.put(f"check/{report}/c0").raise_for_status()
@@ -98,7 +99,7 @@ def test_an_identical_registration_changes_nothing_that_a_watcher_sees(api, a, c
         return response.headers["x-consul-index"], response.json(), cluster["n2"].registry.revision
 
     before = seen()
-    a.put(f"service/register{query}", body).raise_for_status()
+    a.put(f"service/register{query}", body | {"Meta": {"b": "2", "a": "1"}}).raise_for_status()
     assert seen() == before
     a.put(f"service/register{query}", body | {"Tags": ["new"]}).raise_for_status()
     assert all(now != then for now, then in zip(seen(), before, strict=True))
@@ -386,6 +387,20 @@ def test_replicas_that_look_before_they_register_do_not_find_each_other(api):
         host.register()
     assert addresses(api) == [A, B, C]
     assert Host(api, C).get(f"agent/service/web-1@{A}")["ID"] == "web-1"
+
+
+@pytest.mark.parametrize("spelled", ["fd00::7", "fd00:0:0:0:0:0:0:7", "FD00:0::7"])
+def test_an_ipv6_address_is_recognized_in_any_spelling(api, spelled):
+    Host(api, "fd00::5").register(Address=spelled)
+    assert Host(api, "fd00::8").put("check/pass/service:web-1").status_code == 404
+    assert Host(api, "fd00::7").put("check/pass/service:web-1").status_code == 200
+    assert Host(api, "fd00::8").put("service/deregister/web-1@FD00:0::5").status_code == 200
+
+
+def test_a_bare_id_does_not_reach_a_service_on_the_machine_of_a_trusted_proxy(api):
+    Host(api, PROXY).register(Address=PROXY)
+    assert Host(api, PROXY, x_forwarded_for=B).put("service/deregister/web-1").status_code == 404
+    assert Host(api, PROXY).put("service/deregister/web-1").status_code == 200
 
 
 def test_an_instance_reaches_what_another_host_registered_for_its_address(api, a, b):
@@ -710,7 +725,7 @@ def test_a_token_in_the_query_counts_only_for_consul_and_is_not_logged(caplog):
             site.ask(f"/v1/catalog/services?stale&token={secret}x", method="GET"),
             site.ask(f"/api/discovery/services?token={secret}", method="GET"),
         ]
-    assert [each.status_code for each in answers] == [200, 403, 401, 401]
+    assert [each.status_code for each in answers] == [200, 403, 403, 401]
     logged = [record.getMessage() for record in caplog.records if record.name.startswith("artemis")]
     assert logged
     assert not [text for text in (*logged, *(each.text for each in answers)) if secret in text]

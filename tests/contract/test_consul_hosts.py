@@ -182,6 +182,7 @@ def test_maintenance_mode_still_covers_the_instances_of_other_protocols_at_the_a
 REMOVALS = {
     "agent": lambda _node: ("agent/check/deregister/disk", None),
     "catalog": lambda node: ("catalog/deregister", {"Node": node, "CheckID": "disk"}),
+    "at the address": lambda _node: ("catalog/deregister", {"Node": A, "CheckID": "disk"}),
     "transaction": lambda node: ("txn", [{"Check": {"Verb": "delete", "Check": {"Node": node, "CheckID": "disk"}}}]),
 }
 CALLS = st.one_of(
@@ -199,6 +200,7 @@ HIDDEN_ON_A_FORMER_NODE = [("register", "x"), ("add-check", None), ("declare", "
 @given(st.lists(CALLS, min_size=6, max_size=16))
 @example([*HIDDEN_ON_A_FORMER_NODE, ("drop-check", "catalog")])
 @example([*HIDDEN_ON_A_FORMER_NODE, ("drop-check", "transaction")])
+@example([*HIDDEN_ON_A_FORMER_NODE, ("register", "x"), ("native", None), ("drop-check", "at the address")])
 @example([*HIDDEN_ON_A_FORMER_NODE, ("register", "x"), ("undeclare", None), ("remove-node", None)])
 @example([("register", "x"), ("declare", "one"), ("maintenance", True), ("end-maintenance", None)])
 def test_whatever_node_an_instance_is_on_it_follows_the_checks_and_maintenance_mode_of_its_host(calls):
@@ -354,7 +356,8 @@ def test_a_node_that_is_declared_or_in_maintenance_is_removed_only_after_that_ha
         response = remove()
         assert response.status_code == 409
         assert all(f"artemis host {verb} {name}" in response.text for verb in ("undeclare", "end-maintenance"))
-        assert put(script, "catalog/deregister", {"Node": name, "CheckID": "_node_maintenance"}).is_success
+        by_check = put(script, "catalog/deregister", {"Node": name, "CheckID": "_node_maintenance"})
+        assert by_check.status_code == (409 if in_maintenance else 200)
         assert (nodes_of(a), addresses(a.api)) == ({"web-1": name}, [] if in_maintenance else [A])
     ended = a.api.post("/api/hosts/end-maintenance", {"name": name})
     assert (ended.status_code, addresses(a.api)) == (200 if in_maintenance else 404, [A])

@@ -18,14 +18,15 @@ async def hiding_node_findings(deps: Dependencies, scope: ServiceScope | None) -
     failures, is_complete = await deps.layer.hiding_nodes.search(scope)
     member = CatalogReads(deps.node).members.get(deps.node.status().node_id)
     url = "" if member is None else member.url.rstrip("/")
-    findings = [HealthFinding("node-hides-instances", "warning", _describe(each, url)) for each in failures]
+    curl = 'curl -H "X-Consul-Token: $CONSUL_HTTP_TOKEN"' if deps.layer.authorizer.mode == "enforce" else "curl"
+    findings = [HealthFinding("node-hides-instances", "warning", _describe(each, curl, url)) for each in failures]
     if not is_complete:
         text = "further Consul nodes may hide instances that registered later; see /v1/health/state/critical"
         findings.append(HealthFinding("more-nodes-hide-instances", "warning", text))
     return findings
 
 
-def _describe(failure: NodeFailure, url: str) -> str:
+def _describe(failure: NodeFailure, curl: str, url: str) -> str:
     entry, check, hidden = failure
     if check is None:
         state = "is in maintenance mode"
@@ -33,8 +34,8 @@ def _describe(failure: NodeFailure, url: str) -> str:
     else:
         state = f"has the critical check {shown(check.check.id)}"
         body = json.dumps({"Node": entry.name, "CheckID": check.check.id})
-        command = shlex.join(["curl", "-X", "PUT", "-d", body, f"{url}/v1/catalog/deregister"])
-        advice = f"If the check is obsolete, remove it: {command}"
+        arguments = shlex.join(["-X", "PUT", "-d", body, f"{url}/v1/catalog/deregister"])
+        advice = f"If the check is obsolete, remove it: {curl} {arguments}"
     first = hidden[0].instance
     example = f"{'' if len(hidden) == 1 else 'such as '}{shown(first.instance_id)} of {shown(first.service_id)}"
     instances = f"{counted(len(hidden), 'instance')} that registered afterwards ({example})"

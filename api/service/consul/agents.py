@@ -138,7 +138,10 @@ class AgentService:
         if (match := _resolve(reading, host, kind, name)) is not None:
             return match
         proxies = () if reading.has_departed(host.address, (kind, name)) else host.trusted_proxies
-        found = [entry for proxy in proxies for entry in reading.find([(kind, name)], ("agent", proxy))]
+        found = []
+        for proxy in proxies:
+            # A service that names the proxy's address runs on that machine, so its host is known.
+            found += [each for each in reading.find([(kind, name)], ("agent", proxy)) if _own_address(each) != proxy]
         return Match(found[0], name) if len(found) == 1 else self._require(reading, host, kind, name)
 
     # Services
@@ -402,7 +405,9 @@ def merged(former: Iterable[Check], new: Iterable[Check]) -> tuple[Check, ...]:
 
 def _require_no_proxy(host: Host, field: str, problem: str) -> None:
     if host.is_proxy:
-        raise InvalidInput(field, f"{problem}. The request comes from the proxy {host.address}; {_TRUST_THE_PROXY}")
+        is_listed = host.address in host.trusted_proxies
+        advice = "it is in consul_trusted_proxies, so have it send X-Forwarded-For" if is_listed else _TRUST_THE_PROXY
+        raise InvalidInput(field, f"{problem}. The request comes from the proxy {host.address}; {advice}")
 
 
 def _require_no_neighbor(host: Host, kind: Kind, name: str, match: Match) -> None:
@@ -419,6 +424,12 @@ def _own(reading: Reading, host: Host, kind: Kind, name: str) -> Entry | None:
     return _oldest(reading.find([(kind, name)], ("agent", host.address)))
 
 
+def _own_address(entry: Entry) -> str:
+    """The canonical ``Address`` with which a service was registered. Empty if it has none."""
+    service = entry.registration.service
+    return "" if service is None else canonical_address(service.address)
+
+
 def _oldest(found: Iterable[Entry]) -> Entry | None:
     return min(found, key=lambda entry: entry.record.lease_id, default=None)
 
@@ -432,14 +443,16 @@ def _resolve(reading: Reading, host: Host, kind: Kind, name: str) -> Match | Non
     """
     if (own := _own(reading, host, kind, name)) is not None:
         return Match(own, name)
-    local = reading.find([(kind, name)], ("address", host.address))
+    spellings = reading.spellings_of(host.address)
+    local = [entry for address in spellings for entry in reading.find([(kind, name)], ("address", address))]
     if not local and not reading.has_departed(host.address, (kind, name)):
         # Services from version 0.2.0 have no host, and cluster-wide ids.
         local = reading.find([(kind, name)], OF_UNKNOWN_HOSTS)
     if len(local) == 1:
         return Match(local[0], name)
     bare, _, owner = name.rpartition("@")
-    named = reading.find([(kind, bare)], ("agent", owner)) or reading.find([(kind, bare)], ("node", owner))
+    named = reading.find([(kind, bare)], ("agent", canonical_address(owner)))
+    named = named or reading.find([(kind, bare)], ("node", owner))
     return next((Match(each, bare) for each in named if each.is_leased or each.registration.agent is not None), None)
 
 

@@ -185,9 +185,14 @@ class CatalogService:
             for entry in entries:
                 kept = [each for each in entry.registration.checks if canonical(each.id) != canonical(check_id)]
                 draft.put(entry, replace(entry.registration, checks=tuple(kept)))
-            if await draft.authorize_check_removal(node, [check_id]):
-                self._hosts.drop_mirrors(draft, node, [check_id])
-                draft.edit_node(EditNode(node, dropped=(check_id,)))
+            if check_id == "_node_maintenance" and draft.node(node).maintenance is not None:
+                raise StateConflict(f"CheckID: is maintenance mode; end it with {_command('end-maintenance', node)}")
+            # The node at the address of a declared host also lists the checks that it inherits from that host.
+            declared = None if entries or draft.node_checks(node, [check_id]) else self._hosts.declared(canonical(node))
+            owner = node if declared is None else declared.name
+            if await draft.authorize_check_removal(owner, [check_id]):
+                self._hosts.drop_mirrors(draft, owner, [check_id])
+                draft.edit_node(EditNode(owner, dropped=(check_id,)))
 
         async def whole_node(draft: Draft) -> None:
             draft.about_node(node)
@@ -212,11 +217,10 @@ class CatalogService:
         is_declared = entry.name in self._node.registry.nodes.hosts.address_by_name
         if not is_declared and entry.maintenance is None:
             return None
-        name = shlex.quote(entry.name)
         return (
             f"node {shown(node)}: is {'a declared host' if is_declared else 'in maintenance mode'}, so it was not"
-            f" removed. First end any maintenance mode with `artemis host end-maintenance {name}`, and any declaration"
-            f" with `artemis host undeclare {name}`"
+            f" removed. If it is in maintenance mode, first run {_command('end-maintenance', entry.name)}. If it is"
+            f" declared, run {_command('undeclare', entry.name)}"
         )
 
     async def plan_node_removal(self, draft: Draft, node: str) -> None:
@@ -245,6 +249,10 @@ class CatalogService:
             self._hosts.drop_mirrors(draft, node, [each.check.id for each in entry.checks])
         draft.audit_node_removal(node, records)
         draft.steps.append(DeleteNode(node, draft.scope))
+
+
+def _command(verb: str, node: str) -> str:
+    return f"`{shlex.join(['artemis', 'host', verb, node])}`"
 
 
 async def _named_services(draft: Draft, content: CatalogWrite, check_ids: Sequence[str]) -> dict[str, Entry]:

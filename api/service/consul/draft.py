@@ -253,7 +253,7 @@ class Draft(Reading):
         return [
             loss
             for loss in self._node.registry.losses.with_consul_id(service_id)
-            if (host is None or canonical(host) in loss.hosts)
+            if (host is None or canonical_address(host) in map(canonical_address, loss.hosts))
             and self._services.validator.check(InstanceRef(**asdict(loss.key)), POLICY, self.call.principal) is None
         ]
 
@@ -280,7 +280,8 @@ class Draft(Reading):
         # The pending removal of a node would take the instance with it, unless that gets a new lease id.
         if registry.log_format < RenewService.since_format or registry.nodes.sweep.will_remove(stored):
             return False
-        if not stored.permanent or item.native != stored.native:
+        # Decoded, because the order of the entries in ``Meta`` has no meaning.
+        if not stored.permanent or decode(item.native) != decode(stored.native):
             return False
         # ``initial`` only carries the present status over.
         checks = [replace(each, initial="passing") for each in item.checks]

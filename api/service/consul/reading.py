@@ -21,6 +21,7 @@ from artemis.auth.scopes import ServiceScope
 from artemis.catalog.alarms import node_name_of
 from artemis.catalog.commands import InstanceIs
 from artemis.health.definitions import CheckDefinition
+from artemis.machines import canonical_address
 from artemis.model import InstanceKey, Record, canonical, is_available
 from artemis.nodes.model import Description, Name, NameCount, NodeAddressIs, NodeCheck, NodeCheckCount, NodeEntry
 from artemis.nodes.registrations import STATUS_OF, Registration, Status, decode, is_leased
@@ -94,6 +95,13 @@ class Reading:
                 if not all(scope.covers(key.service_id) for key in index.find((kind, value), within)):
                     raise StateConflict(f"{kind} id {shown(value)} is taken on this node; choose another id")
         return self.find(names, within)
+
+    def spellings_of(self, address: str) -> list[str]:
+        """The index keys of a canonical address. The index has each IPv6 address as its service spelled it."""
+        if ":" not in address:
+            return [address]
+        spelled = {canonical(record.instance.ip) for record in self._node.registry.nodes.candidates(address)}
+        return sorted({address, *(each for each in spelled if canonical_address(each) == address)})
 
     def has_departed(self, host: str, name: Name) -> bool:
         """Whether a host may once have had a service or check with this id."""
