@@ -160,8 +160,11 @@ class Bootstrap:
 
     def _bootstrap_reason(self) -> str:
         if not self._may_bootstrap:
-            advice = ", because --rejoin is given" if self.policy.rejoin else f". {BOOTSTRAP_ADVICE}"
-            return f"no data yet: waiting for a member of its cluster{advice}"
+            advice = " (--rejoin is given)" if self.policy.rejoin else f". {BOOTSTRAP_ADVICE}"
+            waiting = "no data yet: waiting for a member of its cluster"
+            if not self.configured:  # it would refuse the connections of the other members
+                waiting += ", but peers names no other; to return to a running cluster, set peers to its members"
+            return waiting + advice
         if differing := self.identities.transport.peers_with_other_members():
             ours = ", ".join(sorted((self.core.node_id, *self.configured)))
             return (
@@ -169,7 +172,7 @@ class Bootstrap:
                 " peers everywhere or, if the cluster is running, add this node (artemis member add)"
             )
         if others := [peer for peer in sorted(self._empty) if not self._has_same_backup(peer)]:
-            return f"this member and {', '.join(others)} were not restored from the same backup"
+            return f"this member and {', '.join(others)} were not restored from the same backup and upgrade_hold"
         if missing := [peer for peer in self.core.peers() if peer not in self._empty]:
             return f"no data yet: waiting for {', '.join(missing)}; bootstrap requires all members to be running"
         return "bootstrapping the cluster"

@@ -92,7 +92,7 @@ def add(node_id: str, address: str, read_replica: bool, directory: Path | None, 
     """
     raft = _check_member("ID", node_id, address)
     if files := _open(directory, client_port):
-        files.add(node_id, raft, client_port, _own_settings(_optional_report(), read_replica))
+        files.add(node_id, raft, client_port, read_replica=read_replica)
     _add(node_id, address, files, read_replica=read_replica)
 
 
@@ -132,19 +132,17 @@ def _hold(report: Mapping[str, Any]) -> str | None:
     return report.get("rollback_version") if report.get("upgrade_hold_members") else None
 
 
-def _own_settings(report: Mapping[str, Any], read_replica: bool) -> dict[str, object]:
-    """Return what a new member needs beyond the shared settings. The hold may be set only on the members' machines."""
-    hold = _hold(report)
-    return {"read_replica": read_replica or None} | ({"upgrade_hold": hold} if hold else {})
-
-
 def _add(node_id: str, address: str, files: ClusterDirectory | None, *, read_replica: bool = False) -> None:
+    hold = _hold(_optional_report())
+    if files is not None and hold:  # it may be set only on the members' machines
+        files.hold(hold)
     found = _change("add", node_id, files, address=address)
-    report = _optional_report()
-    hold, warnings = _hold(report), report.get("bootstrap_warnings", [])
+    warnings = _optional_report().get("bootstrap_warnings", [])
     if files is not None:
         path = str(files.path / node_id)
-        hint(f"{node_id} is added. Copy this directory to its machine, and run sudo ./install in it:")
+        hint(
+            f"{node_id} is added. Copy this directory to its machine, which must have no data, and run sudo ./install:"
+        )
         show({**found, "directory": path, "warnings": warnings}, [path])
     else:
         peers = ",".join(f"{each['node_id']}={each['address']}" for each in found["members"] if each.get("address"))
@@ -155,7 +153,7 @@ def _add(node_id: str, address: str, files: ClusterDirectory | None, *, read_rep
     for warning in warnings:
         hint(f"warning: {warning}")
     if hold:
-        step = f"restart {node_id} without --upgrade-hold" if files is None else f"remove upgrade_hold from {node_id}"
+        step = f"restart {node_id} without --upgrade-hold" if files is None else f"remove upgrade_hold in {files.path}"
         warn(f"The upgrade is held. To finalize it later, also {step}.")
 
 
@@ -189,7 +187,9 @@ def promote(node_id: str, directory: Path | None) -> None:
 
     Example: artemis member promote n4
     """
-    show(_change("promote", node_id, _open(directory)), [f"{node_id} is a voter"])
+    if files := _open(directory):
+        files.promote(node_id)
+    show(_change("promote", node_id, files), [f"{node_id} is a voter"])
 
 
 @member.command()
@@ -227,7 +227,7 @@ def replace(old: str, new: str, address: str, directory: Path | None, client_por
     if files := _open(directory, client_port):
         files.remove(old)
         is_replica = files.is_read_replica(old) or files.is_read_replica(new)  # the latter in a repetition
-        files.add(new, raft, client_port, _own_settings(report, is_replica))
+        files.add(new, raft, client_port, read_replica=is_replica)
     _change("remove", old)
     hint(f"{old} is removed.")
     _warn_of_finalization(report, old)

@@ -63,6 +63,7 @@ def recover(confirm: str | None, discard_from: int | None, settings: tuple[str, 
         file = data_dir / BACKUP
         with progress_bar(f"Writing {BACKUP}", is_measured=False):
             write(file, backup.encode(label, found.freeze()), verify)
+        unlisted = sorted(found.members.keys() - config.peers.keys())
         del found
         gc.collect()  # the restore builds another registry
     except (ArtemisError, OSError) as exc:
@@ -79,6 +80,11 @@ def recover(confirm: str | None, discard_from: int | None, settings: tuple[str, 
         lines.append("Then add the others: artemis member add")
         if others:
             lines.append(f"Or keep the peers: restore {file} on {others}, and then start all members.")
+    if others and unlisted:
+        lines.append(
+            f"peers lacks {', '.join(unlisted)}, so it may be outdated. Before you start several members, give all of"
+            " them the same peers."
+        )
     if discard_from is not None:
         summary["discarded"] = discarded
         lines = [f"Gave up log entry {discard_from} and all later ones:", *_table_of(discarded), *lines]

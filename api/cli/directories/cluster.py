@@ -80,7 +80,7 @@ def create(directory: Path, clients: Mapping[str, Address], shared: Mapping[str,
 class ClusterDirectory:
     """The directory of a running cluster, during one change of its members.
 
-    ``add``, ``move`` and ``remove`` write nothing, so call them before the change: their errors then leave the cluster
+    Only ``save`` writes, so call the other methods before the change: their errors then leave the cluster
     as it is. Call ``save`` after it.
     """
 
@@ -91,7 +91,10 @@ class ClusterDirectory:
         self._other_files: dict[str, dict[Path, bytes]] = {}
         self._addresses: dict[str, str | None] = {}
         """The Raft addresses after the change, or None for a removed member."""
+        self._members = {each["node_id"] for each in members}
         self._voters = [each["node_id"] for each in members if each["votes"] and each["node_id"] in self._files]
+        for node_id in self._voters:  # it may have been promoted without this directory
+            self.promote(node_id)
         # Two clusters often have the same ids, so compare addresses. A member that has just moved keeps its URL.
         known = {(name, at) for name, own in self._configs.items() for at in (own.peers[name], own.advertise)}
         if not any((each["node_id"], each.get(key)) in known for each in members for key in ("address", "url")):
@@ -100,9 +103,23 @@ class ClusterDirectory:
     def is_read_replica(self, node_id: str) -> bool:
         return self._files[node_id].values.get("read_replica") is True if node_id in self._files else False
 
-    def add(self, node_id: str, raft: Address, client_port: int | None, own: Mapping[str, Any]) -> None:
-        """Prepare the directory of a new member, with the settings ``own`` in addition to the shared ones."""
+    def promote(self, node_id: str) -> None:
+        """Prepare the settings of a read replica that becomes a voter."""
+        if self.is_read_replica(node_id):
+            self._files[node_id] = self._files[node_id].with_values({"read_replica": None})
+
+    def hold(self, version: str) -> None:
+        """Prepare an upgrade hold for all members. Those that restore a backup with different holds form no cluster."""
+        self._files = {name: file.with_values({"upgrade_hold": version}) for name, file in self._files.items()}
+
+    def add(self, node_id: str, raft: Address, client_port: int | None, *, read_replica: bool) -> None:
+        """Prepare the directory of a new member."""
+        own = {"read_replica": read_replica or None}
         if node_id in self._files:  # a repetition, or a replacement that keeps the id
+            if node_id in self._members and read_replica != self.is_read_replica(node_id):
+                was = "without" if read_replica else "with"
+                advice = "to change its role, promote it, or remove it first"
+                raise CommandError(f"{node_id} was added {was} --read-replica; {advice}", EXIT_USAGE)
             self.move(node_id, raft, client_port)
             self._files[node_id] = self._files[node_id].with_values(own)
             return
@@ -110,9 +127,9 @@ class ClusterDirectory:
             raise CommandError(f"{self.path} has no directory of a voter, whose settings are needed", EXIT_USAGE)
         listen = _with_port(raft, client_port or raft.port - RAFT_PORT_OFFSET)
         values = dict.fromkeys(OWN_SETTINGS) | _identity(node_id, listen, raft) | {"peers": {node_id: raft}}
-        template = self._shared_settings(raft).with_values(values | dict(own))
+        template = self._shared_settings(raft).with_values(values | own)
         file = self._files[node_id] = SettingsFile(self.path / node_id / SETTINGS, template.text)
-        file.config()
+        self._check(node_id)
         inherited = {file.path.parent / name: content for name, content in template.named_files().items()}
         self._other_files[node_id] = inherited | certificates.issue(self.path, node_id, [raft.host])
         self._addresses[node_id] = raft
@@ -154,11 +171,20 @@ class ClusterDirectory:
         if config.advertise == f"https://{old.with_port(config.listen.port)}":
             changes["advertise"] = f"https://{raft.with_port(listen.port)}"
         self._files[node_id] = self._files[node_id].with_values(changes | {"peers": {**config.peers, node_id: raft}})
-        self._files[node_id].config()
+        self._check(node_id)
         hosts = certificates.current_hosts(self.path, node_id)
         if raft.host not in hosts:
             hosts = [*(host for host in hosts if host != old.host), raft.host]
             self._other_files[node_id] = certificates.issue(self.path, node_id, hosts)
+
+    def _check(self, node_id: str) -> None:
+        """Validate the prepared settings of a member, and require that no other member has one of its ports."""
+        config = self._files[node_id].config()
+        own = {config.advertise.address, config.peers[node_id]}
+        for name, other in self._configs.items():
+            remains = name != node_id and name in self._members and name not in self._addresses
+            if remains and (taken := own & {other.listen, other.peers[name]}):
+                raise CommandError(f"{min(taken)} is an address of {name}; choose other ports", EXIT_USAGE)
 
     def remove(self, node_id: str) -> None:
         self._addresses[node_id] = None

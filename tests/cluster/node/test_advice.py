@@ -85,7 +85,12 @@ def test_a_recovered_member_starts_as_the_command_says_and_takes_the_others_back
     cluster = operator.cluster
     cluster.kill(*cluster.ids)
     assert tools.main(["recover", "--confirm", "artemis", *settings_of(cluster, "n1")]) == 0
-    flags = re.search(r"Start n1 with (.*)\.$", capsys.readouterr().out, re.MULTILINE)[1]
+    advice = capsys.readouterr().out
+    flags = re.search(r"Start n1 with (.*)\.$", advice, re.MULTILINE)[1]
+    # A member whose peers are outdated is told so.
+    peers = ",".join(f"{node}=127.0.0.1:{cluster.addresses[node].raft_port}" for node in ("n2", "n3"))
+    assert tools.main(["recover", "--confirm", "artemis", *settings_of(cluster, "n3"), f"--peers={peers}"]) == 0
+    assert ("peers lacks" in advice, "peers lacks n1" in capsys.readouterr().out) == (False, True)
     cluster.restart("n1", *shlex.split(flags))
     holds_one_instance(operator, "n1")
     operator.empty("n2")

@@ -128,7 +128,17 @@ def test_a_new_member_inherits_what_the_voters_share(members, capsys):
 def test_a_hold_that_only_the_running_members_have_is_inherited(members):
     members.report = {"rollback_version": PREVIOUS_RELEASE, "upgrade_hold_members": ["n1"]}
     assert artemis("member add n4 127.0.0.4:900 --directory cluster --client-port 443") == 0
-    assert (settings("n4")["upgrade_hold"], settings("n4")["advertise"]) == (PREVIOUS_RELEASE, "https://127.0.0.4:443")
+    assert settings("n4")["advertise"] == "https://127.0.0.4:443"
+    assert [settings(name)["upgrade_hold"] for name in peers()] == [PREVIOUS_RELEASE] * 4
+
+
+@pytest.mark.parametrize("option", ["", "--directory cluster"])
+def test_the_replacement_of_a_promoted_read_replica_becomes_a_voter(option):
+    assert artemis("member add r1 127.0.0.9:9443 --read-replica --directory cluster") == 0
+    assert artemis("member add r1 127.0.0.9:9443 --directory cluster") == 2
+    assert artemis(f"member promote r1 {option}") == 0
+    assert artemis("member replace r1 n4 127.0.0.9:9443 --directory cluster") == 0
+    assert ("read_replica" in settings("n4"), peers()["n1"]) == (False, ["n1", "n2", "n3", "n4"])
 
 
 def test_the_directories_list_the_voters_and_those_that_will_vote():
@@ -189,6 +199,9 @@ def test_a_change_is_completed_by_its_repetition_whichever_write_has_failed(memb
         "add n4 127.0.0.4:900 --directory cluster",
         "add n4 127.0.0.3:9443 --directory cluster",
         "add n3 127.0.0.4:9443 --directory cluster",
+        "add n3 127.0.0.3:9443 --directory cluster --read-replica",
+        "add n4 127.0.0.3:10443 --directory cluster",  # its client port is the Raft port of n3
+        "move n2 127.0.0.3:9444 --directory cluster",  # it would keep its client port, which n3 has
         "add n4 127.0.0.4:9443 --client-port 1",
         "replace n2 n4 127.0.0.4:9443 --directory keyless",
     ],
