@@ -22,7 +22,7 @@ from tests.support.sample_writes import WRITES, Write
 OUTCOME = "x-artemis-outcome"
 
 SUBJECTS = {
-    "hosts/": "db-host|old-host|127.0.0.1",
+    "hosts/": "db-host|old-host",
     r"registry/\w+\.json": "local/billing/a",
     "registry/register": "local/orders/new",
     "registry/unregister": "local/orders/a",

@@ -142,7 +142,7 @@ class EurekaScenario(Scenario):
 class ConsulScenario(Scenario):
     def __init__(self, world, seed):
         super().__init__(world, seed)
-        self.options["key_prefixes"] = ("config/",)
+        self.options |= {"key_prefixes": ("config/",), "left_key_prefixes": ("other/",)}
         self.snapshots = [self.old.snapshot()]
         self.is_restore_unnoticed = False
         self.steps |= {self.put: 6, self.delete: 3, self.write_others: 2, self.hide: 4, self.snapshot: 1}

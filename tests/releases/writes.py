@@ -10,6 +10,8 @@ import tempfile
 import time
 from pathlib import Path
 
+import httpx
+
 from jepsen_lite.cluster import free_ports
 from jepsen_lite.waiting import until
 from tests.releases.installation import CONTEXT
@@ -505,6 +507,12 @@ class Writer:
             host = {"name": name, "address": f"127.7.{number % 250}.{last}", "metadata": {"rack": "r7"}}
             self.send("POST", "/api/hosts/declare", host)
         self.send("POST", "/api/hosts/undeclare", {"name": f"{service}-host-gone"})
+        address, http = f"127.7.{number % 250}.3", self.node.http
+        transport = httpx.HTTPTransport(local_address=address)
+        with httpx.Client(base_url=http.base_url, headers=http.headers, timeout=60, transport=transport) as host:
+            host.put("/v1/agent/maintenance?enable=true")
+            self.send("POST", "/api/hosts/end-maintenance", {"name": address})
+            host.put("/v1/agent/maintenance?enable=false")  # for a release without that route
 
     def members(self, number):
         (port,) = free_ports(1)  # the learner never starts

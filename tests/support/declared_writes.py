@@ -25,7 +25,7 @@ from artemis.api.service.coordination import sessions
 from artemis.auth.tokens import Token
 from tests.support.http import ADMIN, NOW_MS
 from tests.support.loopback import LoopbackCluster
-from tests.support.sample_writes import SETTINGS, SETUP, WRITES, post
+from tests.support.sample_writes import MAINTENANCE, SETTINGS, SETUP, WRITES, post
 
 ON_ONE_NODE = [post("checks/run", {"service_id": "orders", "instance_id": "c"}), post("status/reload", {})]
 CHANGE_MEMBERS = post("members/change", {"id": "n1", "change": "lead"})
@@ -54,6 +54,7 @@ class Node:
         self.routes = [(path, route) for path, route in walk(self.app.routes) if isinstance(route, ApiRoute)]
         for write in SETUP:
             assert is_acknowledged(self._request(write)), write
+        asyncio.run(self.member.propose(MAINTENANCE, timeout_ms=1_000))
         self._state, self._log = b"".join(snapshot.encode(self.member.registry.freeze())), list(self.cluster.log)
 
     def send(self, write, **headers):

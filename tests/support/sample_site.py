@@ -16,7 +16,7 @@ from artemis.api.service.coordination import sessions
 from artemis.errors import Unavailable
 from tests.support.http import ADMIN, Api
 from tests.support.loopback import LoopbackCluster
-from tests.support.sample_writes import SETTINGS, SETUP
+from tests.support.sample_writes import MAINTENANCE, SETTINGS, SETUP
 
 HEADERS = {**ADMIN, "x-artemis-replication": "true"}
 
@@ -62,6 +62,7 @@ class Site:
             assert run.reported == "applied", f"{write}: {run.response.text}"
             if write.path == "/api/regions/export":
                 self.export_token = run.response.json()["token"]
+        asyncio.run(self._real_propose(MAINTENANCE, timeout_ms=1_000))
         self.cluster.advance(1_200)  # so that renewals change deadlines, and the service billing-job expires
         self._prepared, self._log = self._snapshot(), list(self.cluster.log)
         self.before = self.state()

@@ -8,6 +8,8 @@ from uuid import UUID
 
 from artemis.api.config.addresses import IpNetwork
 from artemis.api.config.settings import CheckSettings, HttpSettings
+from artemis.nodes.model import EditNode
+from artemis.transactions import Transaction
 from tests.support.http import camel_instance, snake_instance, snake_key
 
 SETTINGS = HttpSettings(
@@ -128,7 +130,6 @@ SETUP = [
     consul("agent/service/maintenance/resting?enable=true"),
     consul("agent/check/register", {"Name": "more", "ServiceID": "one", "TTL": "60s", "Status": "passing"}),
     consul("agent/check/register", {"Name": "disk", "TTL": "60s", "Status": "passing"}),
-    consul("agent/maintenance?enable=true"),
     *(consul("catalog/register", in_catalog("external", name)) for name in "ab"),
     *(coordinate("sessions/create", name=name) for name in ("holder", "waiter")),
     *(coordinate("locks/acquire", name="cron", session=session) for session in (HOLDER, WAITER)),
@@ -136,6 +137,9 @@ SETUP = [
     *(coordinate("keys/put", key=f"config/{name}", value="AA==", session=HOLDER) for name in "ab"),
     coordinate("primaries/enable", service_id="billing"),
 ]
+
+MAINTENANCE = Transaction((), (EditNode("old-host", sets_maintenance=True, maintenance=""),))
+"""To propose after ``SETUP``. Only a request from that host's address could enable its maintenance mode."""
 
 REGISTRY = [
     post("lost-services/dismiss", {"service_ids": ["billing-job"]}),
@@ -189,7 +193,7 @@ MANAGEMENT = [
 OF_HOSTS = [
     post("hosts/declare", {"name": "db-host", "address": "10.0.7.2", "metadata": {"rack": "r7"}}),
     post("hosts/undeclare", {"name": "old-host"}),
-    post("hosts/end-maintenance", {"name": "127.0.0.1"}),
+    post("hosts/end-maintenance", {"name": "old-host"}),
 ]
 
 ADMINISTRATION = [
@@ -233,7 +237,7 @@ CONSUL = [
     consul("agent/service/deregister/resting"),
     consul("agent/service/maintenance/one?enable=true&reason=deploy"),
     consul("agent/service/maintenance/resting?enable=false"),
-    consul("agent/maintenance?enable=false"),
+    consul("agent/maintenance?enable=true"),
     consul("agent/check/register", {"Name": "second", "ServiceID": "one", "TTL": "60s"}),
     consul("agent/check/register", {"Name": "second", "TTL": "60s"}, note="of the node"),
     consul("agent/check/deregister/more"),

@@ -380,5 +380,6 @@ def test_a_declared_host_keeps_its_name_beside_the_copies_of_its_node(sides):
         put(sides.old, "catalog/deregister", Node="db-host-1")
         until(lambda: health(sides.new, "staying"), equals=[])
         assert located(sides.new, "moving") == [("db-host-1", "r7")]
+    sides.new.post("/api/hosts/undeclare", json={"name": "db-host-1"}).raise_for_status()
     put(sides.new, "catalog/deregister", Node="db-host-1")
     until(lambda: health(sides.old, "moving"), equals=[])

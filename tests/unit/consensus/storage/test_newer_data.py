@@ -172,7 +172,7 @@ def test_recover_refuses_newer_data(tmp_path):
 @pytest.mark.parametrize("newer", ["backup", "state"])
 def test_a_newer_backup_is_refused_before_the_data_directory_is_made(newer, tmp_path, monkeypatch):
     if newer == "backup":
-        monkeypatch.setattr(backup, "FORMAT", NEWER)
+        monkeypatch.setattr(backup, "FORMAT_WITHOUT_MEMBERS", NEWER)
     else:
         data = state(NEWER)
         monkeypatch.setattr(snapshot, "encode", lambda frozen: [data])
