@@ -477,6 +477,7 @@ class Nodes(Part):
             self.sweep.add(address, state)
 
     def _set_alarms(self, name: str) -> None:
+        """Derive the verdicts that a node passes on. A node that is still an instance of format 6 passes on none."""
         entry = self.effective(name) if name in self.hosts.name_by_address else self._entries.get(name)
         if entry is not None and (alarms := entry.alarms()):
             self._catalog.alarms[name] = alarms

@@ -1,6 +1,7 @@
 """Declared hosts: a host's agent registrations belong to the node that an operator has named."""
 
 import asyncio
+import json
 import shlex
 from itertools import permutations
 
@@ -333,6 +334,29 @@ def test_declared_metadata_changes_only_by_declaration(a, is_declared, way, meta
         assert ("host declare" in response.headers.get("warning", "")) == (is_declared and meta is not None)
     assert (a.get(f"catalog/node/{NAME}")["Node"] == before) == is_declared
     assert nodes_of(a, "?node-meta=rack:r7") == ({"web-1": NAME} if is_declared else {})
+
+
+@pytest.mark.parametrize("was_declared", [False, True])
+@pytest.mark.parametrize("path", ["catalog/register", "catalog/deregister"])
+def test_a_catalog_write_does_not_undo_a_declaration_that_overtakes_it(a, cluster, monkeypatch, path, was_declared):
+    put(a, "catalog/register", {"Node": NAME, "Address": A})
+    if was_declared:
+        declare(a, metadata={"rack": "earlier"})
+    node, other = cluster["n1"], Api(cluster["n2"], SETTINGS)
+    declaration = json.dumps({"name": NAME, "address": A, "metadata": RACK}).encode()
+
+    async def propose_after_a_declaration(command, **options):
+        monkeypatch.undo()
+        headers = {"content-type": "application/json"}
+        (await other.sending("POST", "/api/hosts/declare", content=declaration, headers=headers)).raise_for_status()
+        return await node.propose(command, **options)
+
+    monkeypatch.setattr(node, "propose", propose_after_a_declaration)
+    tagged = {"TaggedAddresses": {"wan": B}} if path == "catalog/register" else {}
+    response = put(a, path, {"Node": NAME, "Address": A, **tagged})
+    assert response.status_code == (200 if tagged else 409)
+    (host,) = a.api.get("/api/hosts").json()["hosts"]
+    assert host["metadata"] == ({"rack": "earlier"} if was_declared and not tagged else RACK)
 
 
 @pytest.mark.parametrize("way", ["deregister", "transaction"])

@@ -181,7 +181,8 @@ def test_a_limited_tokens_check_is_reported_only_for_its_own_services():
     for service, count in (("web", 0), ("shop", 1)):
         response = site.ask("/v1/catalog/register", {**node, "Service": {"Service": service}}, method="PUT", **admin)
         assert response.headers.get("warning", "").count("hidden") == count
-        assert len(messages(site.ask("/api/status/report", method="GET", **admin))) == count
+        found = messages(site.ask("/api/status/report", method="GET", **admin))
+        assert ['curl -H "X-Consul-Token: $CONSUL_HTTP_TOKEN"' in each for each in found] == [True] * count
 
 
 def test_a_token_sees_only_the_instances_that_it_may_read():

@@ -128,12 +128,9 @@ def _change(change: str, node_id: str, files: ClusterDirectory | None = None, **
     return found
 
 
-def _hold(report: Mapping[str, Any]) -> str | None:
-    return report.get("rollback_version") if report.get("upgrade_hold_members") else None
-
-
 def _add(node_id: str, address: str, files: ClusterDirectory | None, *, read_replica: bool = False) -> None:
-    hold = _hold(_optional_report())
+    report = _optional_report()
+    hold = report.get("rollback_version") if report.get("upgrade_hold_members") else None
     if files is not None and hold:  # it may be set only on the members' machines
         files.hold(hold)
     found = _change("add", node_id, files, address=address)
