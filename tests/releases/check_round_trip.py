@@ -95,7 +95,9 @@ class Operator:
         """n1, for ``Writer`` and ``reads``. Health checks probe its URL, which therefore has no TLS."""
         installation = self.old if self.cluster.is_older("n1") else self.new
         data_dir, log_path = self.cluster.data_dir("n1"), self.cluster.nodes["n1"].log_path
-        return Node(installation, f"http://{self.probe_address}", data_dir, log_path, self.token, self.http)
+        return Node(
+            installation, f"http://{self.probe_address}", data_dir, log_path, self.token, self.http, self.cluster.tls
+        )
 
     def registry(self):
         """The responses that describe the registry, except those that the load changes."""

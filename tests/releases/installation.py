@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import ssl
 import subprocess
 import sys
 from dataclasses import dataclass, field
@@ -135,6 +136,8 @@ class Node:
     log_path: Path
     token: str
     http: httpx.Client
+    tls: ssl.SSLContext | bool = True
+    """What ``http`` verifies the node with, for further clients."""
 
     @property
     def cli_environment(self):

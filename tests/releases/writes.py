@@ -508,7 +508,7 @@ class Writer:
             self.send("POST", "/api/hosts/declare", host)
         self.send("POST", "/api/hosts/undeclare", {"name": f"{service}-host-gone"})
         address, http = f"127.7.{number % 250}.3", self.node.http
-        transport = httpx.HTTPTransport(local_address=address)
+        transport = httpx.HTTPTransport(local_address=address, verify=self.node.tls)
         with httpx.Client(base_url=http.base_url, headers=http.headers, timeout=60, transport=transport) as host:
             host.put("/v1/agent/maintenance?enable=true")
             self.send("POST", "/api/hosts/end-maintenance", {"name": address})
