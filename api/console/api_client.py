@@ -83,6 +83,10 @@ class ApiClient:
             headers.append((b"x-artemis-min-revision", self._min_revision.encode()))
         return (await self._request("GET", path, headers, urlencode(params, doseq=True).encode())).content
 
+    async def read_imports(self) -> list[Row]:
+        """The links through which this region imports services."""
+        return list((await self.read("regions"))["imports"])
+
     async def read_traffic(self, service: str) -> Row:
         """GET every page of the pull-outs and route rules that concern a service."""
         page = await self.read("traffic", service=service)

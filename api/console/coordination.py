@@ -14,8 +14,8 @@ from typing import Final
 from artemis.api.console import values
 from artemis.api.console.api_client import ApiClient, ConsoleError, Row
 from artemis.api.console.content import PageContent, build_url, command_line
+from artemis.api.console.coordination_pages import folder_of
 from artemis.api.console.forms import Form, FormPage, FormResponse, number_field, required_field
-from artemis.api.console.pages import folder_of
 from artemis.api.service.coordination.limits import KEY_VALUE_BYTES_MAX
 
 KEY_FORM_BYTES_MAX: Final = 2 * KEY_VALUE_BYTES_MAX + 4096

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
 
@@ -12,17 +11,17 @@ from starlette.datastructures import QueryParams
 from artemis.api.console.api_client import ROWS_MAX, ApiClient, ConsoleError, Row
 from artemis.api.console.chart import PERIODS, chart_of
 from artemis.api.console.content import EVENT_ROWS, PAGE_ROWS, PageContent, build_url, command_line, target_of
-from artemis.api.console.events import collapse_events, start_of_second
+from artemis.api.console.coordination_pages import keys, locks, primaries
+from artemis.api.console.events import start_of_second
 from artemis.api.console.instance import instance
 from artemis.api.console.listing import INSTANCE_FILTERS, Listing
 from artemis.api.console.losses import lost
-from artemis.api.console.outages import outages, recent_outages
+from artemis.api.console.outages import outages
+from artemis.api.console.overview import overview
 from artemis.api.console.tokens import tokens
 from artemis.health.table import NODES
 from artemis.model import canonical
 
-OVERVIEW_EVENTS = 200
-"""The number of recent events that the overview collapses into at most ``EVENT_ROWS`` rows."""
 READERS_SHOWN = 200
 TRAFFIC_ROWS = 50
 """Half of the usual page, because each route rule is a table of its own."""
@@ -38,32 +37,10 @@ def _list_command(listing: Listing, name: str, argument: str) -> str:
 Page = Callable[[ApiClient, QueryParams], Awaitable[PageContent]]
 
 
-async def overview(api: ApiClient, _: QueryParams) -> PageContent:
-    """The cluster's health, with the services that have the smallest share of available instances first."""
-    found = await api.read("services", trouble="true", warnings="true", limit=ROWS_MAX)
-    # Both wait for the history's database, so that a slow disk delays the page only once.
-    events, recent = await asyncio.gather(
-        api.read("history", limit=OVERVIEW_EVENTS, collapse="true"), recent_outages(api)
-    )
-    troubled = sorted(found["services"], key=lambda row: row["up"] / (row["in_traffic"] + row.get("failing", 0) or 1))
-    fields = {"troubled": troubled, "more": "next" in found, "events": collapse_events(events["events"])[:EVENT_ROWS]}
-    # Count the services whose instances are all available, and which are listed only because a check warns.
-    fields["only_warning"] = sum(row["up"] == row["in_traffic"] > 0 and "failing" not in row for row in troubled)
-    failover = await api.read("failover")
-    fields |= {
-        "stale": [link for link in await _imports(api) if link["state"] == "stale"],
-        "recent": recent,
-        "in_failover": failover["in_failover"],
-        "failed_over": [row for row in failover["services"] if row["in_use"]],
-    }
-    # The page polls, because health problems can begin and end without a change of the registry.
-    return PageContent({**fields, "poll": True}, command_line("status"), "status/report")
-
-
 async def services(api: ApiClient, query: QueryParams) -> PageContent:
     """All services, or those with an instance that matches the filters."""
     listing = Listing.parse("services", query, ("from", *INSTANCE_FILTERS))
-    fields = {"found": await listing.read(api, "services"), "listing": listing, "imports": await _imports(api)}
+    fields = {"found": await listing.read(api, "services"), "listing": listing, "imports": await api.read_imports()}
     command = _list_command(listing, "services", listing.value("text"))
     return PageContent(fields, command, listing.api_path("services"))
 
@@ -113,17 +90,13 @@ async def _loss(api: ApiClient, service_id: str) -> Row | None:
     return next(iter((await api.read("lost-services", service=service_id))["services"]), None)
 
 
-async def _imports(api: ApiClient) -> list[Row]:
-    return list((await api.read("regions"))["imports"])
-
-
 async def _regional_fields(api: ApiClient, service_id: str) -> Row:
     """The cross-region template fields of a service.
 
     They are the link through which the service is imported, its failover policy, and the stale links to regions that it
     depends on.
     """
-    imports = await _imports(api)
+    imports = await api.read_imports()
     imported = next((link for link in imports if canonical(service_id).endswith(f"@{link['name']}")), None)
     policies = (await api.read("failover", service=service_id))["services"] if imports and not imported else []
     failover = next(iter(policies), None)
@@ -204,60 +177,6 @@ async def traffic(api: ApiClient, query: QueryParams) -> PageContent:
     out = [(target_of(row), row["orders"]) for row in found["out"]]
     path = build_url("traffic", **params)
     return PageContent({"out": out, "found": found}, command_line("traffic", service), path)
-
-
-async def locks(api: ApiClient, query: QueryParams) -> PageContent:
-    """The locks with a ``prefix``, or the holders and the queue of the lock ``name``."""
-    name, prefix = query.get("name", ""), query.get("prefix") or None
-    selection = {"name": name} if name else {"prefix": prefix}
-    position = {} if name else {"after": query.get("after") or None, "limit": PAGE_ROWS}
-    found = await api.read("locks", **selection, **position)
-    past = await api.read("locks/history", **selection, limit=EVENT_ROWS, before=query.get("before"))
-    path = build_url("locks", **selection, **position)
-    return PageContent(
-        {"name": name, "found": found, **past},
-        command_line("locks", name or prefix or ""),
-        path,
-    )
-
-
-async def primaries(api: ApiClient, query: QueryParams) -> PageContent:
-    """The services that elect a primary."""
-    service = query.get("service", "").strip()
-    params = {"service_id": service or None, "after": query.get("after") or None, "limit": PAGE_ROWS}
-    found = await api.read("primaries", **params)
-    return PageContent({"found": found}, command_line("primary list", service), build_url("primaries", **params))
-
-
-async def keys(api: ApiClient, query: QueryParams) -> PageContent:
-    """The keys and folders below a ``prefix``, or their ``history``, or the value and versions of one ``key``."""
-    if key := query.get("key"):
-        entry = (await api.read("keys/get", key=key))["entry"]
-        past = await api.read("keys/history", key=key, limit=EVENT_ROWS, before=query.get("before"))
-        fields = {"key": key, "entry": entry, "past": past}
-        return PageContent(fields, command_line("kv get", key), build_url("keys/get", key=key))
-    prefix = query.get("prefix", "")
-    fields = {"prefix": prefix, "folder": folder_of(prefix)}
-    if query.get("history"):
-        past = await api.read(
-            "keys/history", prefix=prefix, partial="true", limit=EVENT_ROWS, before=query.get("before")
-        )
-        return PageContent({**fields, "past": past}, command_line("kv history", prefix))
-    params = {"prefix": prefix or None, "after": query.get("after") or None, "separator": "/", "values": "false"}
-    params["partial"] = "true"
-    try:
-        fields["found"] = await api.read("keys", **params, limit=PAGE_ROWS)
-    except ConsoleError as error:
-        if error.status != HTTPStatus.FORBIDDEN:
-            raise
-        # The page keeps its form, so that the viewer can enter another prefix.
-        return PageContent({**fields, "denial": error.message})
-    return PageContent(fields, command_line("kv list", prefix), build_url("keys", **params, limit=PAGE_ROWS))
-
-
-def folder_of(key: str) -> str:
-    """The part of a key or prefix up to and including its last slash."""
-    return key[: key.rfind("/") + 1]
 
 
 async def regions(api: ApiClient, query: QueryParams) -> PageContent:

@@ -89,8 +89,6 @@
   for (const type of ["focusout", "pointerup", "dragend", "htmx:afterRequest"]) {
     document.addEventListener(type, () => setTimeout(() => missed && refresh()));
   }
-  // A browser may keep the page in memory for its Back button, even with Cache-Control: no-store.
-  addEventListener("pagehide", () => document.getElementById("secret")?.replaceChildren("The secret was shown once."));
   // The ages and errors of links change without an event.
   setInterval(() => page()?.dataset.poll && !document.hidden && stream?.readyState === EventSource.OPEN && refresh(), 5000);
   listen();

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from base64 import b64decode, b64encode
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, get_args
@@ -16,81 +16,17 @@ from playwright.sync_api import Browser, Page, expect
 from artemis.api.console.pages import PAGES
 from jepsen_lite.cluster import HOST, READY_S, Cluster, free_ports
 from jepsen_lite.waiting import eventually, until
+from tests.cluster.console.steps import look_up, post, register, sign
 from tests.support import programs
 from tests.support.environment import require
 from tests.support.paths import ROOT
-from tools.browser import NoBrowser, Theme, chromium, new_page
+from tools.browser import Theme, new_page
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 further = pytest.mark.tools
 """Journeys that ``make test`` leaves to ``make test-tools``, which has more time."""
 
-PATIENCE_MS = 15_000
-expect.set_options(timeout=PATIENCE_MS)
 ANN = {"by": "ann", "reason": "its disk fails"}
-
-
-@pytest.fixture(scope="module")
-def running() -> Iterator[Browser]:
-    try:
-        with chromium() as running:
-            yield running
-    except NoBrowser as exc:
-        pytest.skip(str(exc))
-
-
-@pytest.fixture
-def page(running: Browser) -> Iterator[Page]:
-    with new_page(running) as page:
-        page.set_default_timeout(PATIENCE_MS)
-        yield page
-
-
-@pytest.fixture
-def refused(running: Browser) -> Iterator[Page]:
-    """A page that may be refused something."""
-    with new_page(running, refusals=True) as page:
-        page.set_default_timeout(PATIENCE_MS)
-        yield page
-
-
-@pytest.fixture
-def here(running: Browser, cluster: Cluster) -> str:
-    """The URL of a follower. Without a browser, no cluster is started."""
-    return cluster.addresses[cluster.followers()[0]].url
-
-
-def post(url: str, path: str, body: Mapping[str, object], token: str = "") -> dict[str, Any]:
-    """Ask the API for a change."""
-    headers = {"authorization": f"Bearer {token}"} if token else {}
-    answer: dict[str, Any] = httpx.post(
-        f"{url}/api/{path}", json=body, headers=headers, trust_env=False, timeout=READY_S
-    ).json()
-    assert (answer.get("response_status") or answer["responseStatus"])["status"] == "success", answer
-    return answer
-
-
-def register(url: str, service: str, **machines: str) -> None:
-    """Instances by id, with the address of each. Those called ``down`` are down."""
-    common = {"region_id": "eu", "service_id": service, "lease_ttl_ms": 600_000}
-    instances = [
-        {**common, "instance_id": name, "ip": ip, "url": f"http://{ip}/", "status": "down" if name == "down" else "up"}
-        for name, ip in machines.items()
-    ]
-    post(url, "registry/register", {"instances": instances})
-
-
-def look_up(url: str, service: str) -> list[str]:
-    """What an application finds."""
-    found = httpx.get(f"{url}/api/discovery/service?service_id={service}", trust_env=False, timeout=READY_S).json()
-    return [instance["instance_id"] for instance in found["service"]["instances"]]
-
-
-def sign(page: Page, reason: str) -> None:
-    """Give a reason and a name, and send the form."""
-    page.get_by_label("Reason").fill(reason)
-    page.get_by_label("Your name").fill("ann")
-    page.keyboard.press("Enter")
 
 
 def test_a_sick_instance_is_found_and_its_machine_goes_out_and_returns(page: Page, here: str, service: str) -> None:
