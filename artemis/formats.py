@@ -164,3 +164,6 @@ ACCESS_IN_SETS: Final = 13
 HOST_COVERS_ADDRESS: Final = 13
 """The checks and the maintenance mode of a declared host also apply to the instances on the node that is named after
 its address (``Nodes.effective``)."""
+OUTAGES: Final = 13
+"""Any outage can be dismissed (``dismissals``), but not by the report of a crash. A failover suspends a loss or an
+interruption for as long as it lasts, and no longer prevents or ends an interruption."""

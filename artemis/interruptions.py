@@ -2,7 +2,8 @@
 
 A *loss* (``losses``) needs all instances to be gone without unregistering. It misses a service that still has drained
 instances or standbys, and a crashed program that its wrapper has unregistered. An *interruption* covers those. It ends
-when an instance serves, when it is dismissed, or after an hour on the lease clock.
+when an own instance serves, when it is dismissed, or after an hour on the lease clock. A failover suspends it, and the
+hour begins again when the failover ends.
 
 A check hides an instance before it removes it, and usually before the lease of a dead one expires. So the instance that
 served last still counts as the last serving one while a check hides it, unless it is drained. The removal of any other
@@ -21,6 +22,7 @@ from typing import Literal
 from zlib import crc32
 
 import msgspec
+from msgspec.structs import replace
 
 from artemis import formats
 from artemis.catalog.part import Catalog
@@ -108,7 +110,12 @@ class Interruptions(Part):
 
     def current(self, now_ms: int, state: State) -> list[Interruption]:
         """The interruptions to report, the oldest first. ``now_ms``: the wall clock."""
-        return [each for each in self._by_service.values() if self._is_recent(each.began, now_ms, state)]
+        failed_over = self._catalog.copies.failover_counts
+        return [
+            each
+            for service_id, each in self._by_service.items()
+            if service_id not in failed_over and self._is_recent(each.began, now_ms, state)
+        ]
 
     def has_dropped(self, now_ms: int, state: State) -> bool:
         """Whether an interruption was recently dropped for lack of room. ``now_ms``: the wall clock."""
@@ -141,8 +148,14 @@ class Interruptions(Part):
         if service_id in self._by_service or service_id in self._last_failing:
             self.end(service_id)
 
+    def on_failover(self, service_id: str, state: State) -> None:
+        if state.log_format < formats.OUTAGES:
+            self.end(service_id)
+        elif service_id in self._by_service:
+            self._restart_retention(service_id, state.clock_ms)
+
     def on_check_failed(self, record: Record, state: State) -> None:
-        if state.log_format >= self.since_format and self._catalog.serving.is_last(record):
+        if state.log_format >= self.since_format and self._catalog.serving.is_last(record, state):
             self._add_failing(record.key)
 
     def on_remove(self, record: Record, cause: Cause, state: State) -> None:
@@ -162,7 +175,7 @@ class Interruptions(Part):
             because = "crashed"
         else:
             return
-        if served_last or self._catalog.serving.is_last(record):
+        if served_last or self._catalog.serving.is_last(record, state):
             lifetime_s = (state.clock_ms - record.granted_ms) // 1000
             instances = len(self._catalog.index.service(record.service_id) or ())
             self._add(Interruption(record.key, because, Moment(state.clock_ms, state.at_ms), lifetime_s, instances))
@@ -195,7 +208,15 @@ class Interruptions(Part):
             oldest = next(iter(self._by_service.values()))
             if clock_ms - oldest.began.clock_ms < RETENTION_MS:
                 return
-            self.end(oldest.key.service_id)
+            if oldest.key.service_id in self._catalog.copies.failover_counts:
+                self._restart_retention(oldest.key.service_id, clock_ms)
+            else:
+                self.end(oldest.key.service_id)
+
+    def _restart_retention(self, service_id: str, clock_ms: int) -> None:
+        interruption = self._by_service[service_id]
+        self.end(service_id)
+        self._add(replace(interruption, began=Moment(clock_ms, interruption.at_ms)))
 
     def _make_room(self, state: State) -> None:
         """Drop interruptions of the teams that have most, first those of the shortest-lived instances.

@@ -4,9 +4,9 @@ A batch job that exits without unregistering is such a loss too, and only an ope
 operators can dismiss a loss, and each loss records its service's lifetime and peak size, by which losses are ranked.
 Instance tombstones are not enough, because unrelated removals evict them. The bounds here are part of the log format.
 
-Losses age on the lease clock. That clock does not know the age of an *inherited* loss, which comes from a backup or
-from a format before 10. So such a loss is stored for up to another hour, but reported only while it is also recent by
-the reader's wall clock. A wrong clock can hide it, but not delete it.
+Losses age on the lease clock, but not while a failover serves. That clock does not know the age of an *inherited* loss,
+which comes from a backup or from a format before 10. So such a loss is stored for up to another hour, but reported only
+while it is also recent by the reader's wall clock. A wrong clock can hide it, but not delete it.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from artemis import formats
 from artemis.catalog.alarms import node_name_of
 from artemis.catalog.part import Catalog
 from artemis.catalog.tombstones import Tombstones
+from artemis.dismissals import Dismissal, Dismissals
 from artemis.health.part import Health
 from artemis.interruptions import Interruptions
 from artemis.leases.table import renewed_ms
@@ -42,13 +43,16 @@ EXPIRIES_MAX = 1_000
 LossCause = Literal["expired", "check-removed", "checks-expired"]
 """``checks-expired``: the instances are still registered, but expired TTL checks hide all of them."""
 
+_Removal = Cause | Literal["crashed"] | None
+
 _encoder = msgspec.msgpack.Encoder()
 
 
 class DismissLosses(Command, frozen=True, tag=160):
-    """Stop reporting the current losses and interruptions of services (canonical ids).
+    """Dismiss the outages of services (canonical ids), and stop reporting their losses and interruptions.
 
-    ``Reported.skipped`` has the positions of the services that have neither.
+    ``Reported.skipped`` has the positions of the services whose findings and alerts stay as they were. The state does
+    not know whether these have an older outage, so it records their dismissal too.
     """
 
     since_format = 9
@@ -116,11 +120,12 @@ class Losses(Part):
         self._catalog = state.part(Catalog)
         self._health = state.part(Health)
         self._interruptions = state.part(Interruptions)
+        self.dismissals = Dismissals(self._catalog)
         self._by_service = OrderedDict[str, ServiceLoss]()
         """The oldest first. Includes dismissed ones."""
         self._lifetimes: dict[str, _Lifetime] = {}
         """By service id. A service's entry is removed with its last instance."""
-        self._to_review: dict[str, tuple[Record, Cause | None]] = {}
+        self._to_review: dict[str, tuple[Record, _Removal]] = {}
         """For each service to review: its last stored or removed record, and the cause if it was removed. Empty between
         log entries."""
         self._dropped_at_ms: int | None = None
@@ -198,31 +203,53 @@ class Losses(Part):
     # Dismissing
 
     def execute(self, command: DismissLosses, state: State) -> Reported:
-        skipped = []
-        for position, service_id in enumerate(command.service_ids):
-            loss = self._by_service.get(service_id)
-            if loss is not None and not loss.dismissed:
-                self._dismiss(loss)
-            elif self._interruptions.is_stored(service_id):
-                self._interruptions.end(service_id)
-            else:
-                skipped.append(position)
-        if len(skipped) < len(command.service_ids):
+        skipped = tuple(
+            position for position, each in enumerate(command.service_ids) if not self._stop_reporting(each, state)
+        )
+        unserved = self._unserved(command.service_ids, state)
+        if unserved or len(skipped) < len(command.service_ids):
             state.next_revision()  # so that a read at another member can wait for the dismissal
-        return Reported(state.revision, tuple(skipped))
+        for service_id in unserved:
+            self.dismissals.dismiss(service_id, state)
+        return Reported(state.revision, skipped)
 
-    def on_unregister_missing(self, key: InstanceKey) -> None:
+    def on_unregister_missing(self, key: InstanceKey, state: State) -> None:
         # Only unregistering the last instance dismisses the loss. Cleaning up an instance that died earlier does not
-        # show that the whole service was shut down on purpose.
-        if self.is_last_removed(key):
-            self._dismiss(self._by_service[key.service_id])
+        # show that the whole service was shut down on purpose, and a crash shows the opposite.
+        if self.is_last_removed(key) and not _is_crash(state):
+            self._stop_reporting(key.service_id, state)
+            if self._unserved((key.service_id,), state):
+                state.next_revision()
+                self.dismissals.dismiss(key.service_id, state)
 
-    def _dismiss(self, loss: ServiceLoss) -> None:
-        self._put(replace(loss, dismissed=True))
-        # Both page, so whatever dismisses a loss has to end the interruption too.
-        self._interruptions.end(loss.key.service_id)
+    def _stop_reporting(self, service_id: str, state: State) -> bool:
+        """Dismiss a loss and end an interruption, because both page. Returns whether a report ends."""
+        loss = self._by_service.get(service_id)
+        is_lost = loss is not None and not loss.dismissed
+        if is_lost or self._interruptions.is_stored(service_id):
+            if loss is not None:
+                self._put(replace(loss, dismissed=True))
+            self._interruptions.end(service_id)
+            return True
+        is_unavailable = self._catalog.index.service(service_id) and self._unserved((service_id,), state)
+        return bool(is_unavailable) and service_id not in self.dismissals.by_service
+
+    def _unserved(self, service_ids: tuple[str, ...], state: State) -> list[str]:
+        """Those of the services that have an outage to dismiss."""
+        if state.log_format < formats.OUTAGES:
+            return []
+        return [each for each in service_ids if not self._catalog.serving.count(each)]
 
     # Following the instances
+
+    def on_serving(self, service_id: str) -> None:
+        if service_id in self.dismissals.by_service:
+            self.dismissals.withdraw(service_id)
+
+    def on_failover(self, service_id: str, state: State) -> None:
+        self.dismissals.withdraw(service_id)
+        if self._is_suspendable(service_id, state):
+            self._restart_retention(service_id, state)
 
     def on_stored(self, former: Record | None, record: Record, instance: Instance | None, state: State) -> None:
         if state.log_format < self.since_format:
@@ -231,6 +258,7 @@ class Losses(Part):
         if record.health is not None or service_id in self._by_service:
             self._to_review[service_id] = record, None
         if former is None:
+            self.on_serving(service_id)  # a new instance ends a dismissal even before it serves
             return
         if instance is not None:
             self._note_alive(former, state.clock_ms)
@@ -245,7 +273,7 @@ class Losses(Part):
     def on_remove(self, record: Record, cause: Cause, state: State) -> None:
         if state.log_format >= self.since_format:
             self._note_alive(record, record.granted_ms if record.permanent else renewed_ms(record))
-            self._to_review[record.service_id] = record, cause
+            self._to_review[record.service_id] = record, "crashed" if _is_crash(state) else cause
 
     def _note_alive(self, record: Record, seen_ms: int) -> _Lifetime:
         """Merge an instance's lifetime into that of its service, which therefore spans rolling deployments."""
@@ -270,8 +298,9 @@ class Losses(Part):
                 self._review(record, cause, state)
             self._to_review.clear()
         if self._by_service:
-            self._forget_old(state.at_ms if self._times is None else state.clock_ms)
+            self._forget_old(state)
             self._make_room()
+        self.dismissals.end_entry(state)
         if self._times is not None and state.clock_ms - self._times.dropped_ms >= RETENTION_MS:
             self._dropped_at_ms = None
 
@@ -290,7 +319,7 @@ class Losses(Part):
         else:
             self._times.inherited_until_ms = state.clock_ms
 
-    def _review(self, record: Record, cause: Cause | None, state: State) -> None:
+    def _review(self, record: Record, cause: _Removal, state: State) -> None:
         """Begin or end the loss of the service of ``record``."""
         service_id = record.service_id
         former = self._by_service.get(service_id)
@@ -300,7 +329,8 @@ class Losses(Part):
             own_count = len(list(islice(self._own_records(service_id), expired_count + 1)))
 
         if own_count == 0:
-            self._drop(service_id)
+            if cause != "crashed":
+                self._drop(service_id)
             if cause in ("expired", "check-removed"):
                 loss = self._new_loss(record, "expired" if cause == "expired" else "check-removed", state.at_ms)
                 # The removal of instances whose checks had expired continues the same loss.
@@ -315,7 +345,7 @@ class Losses(Part):
                 since_ms = max(0, state.clock_ms - former.lifetime_s * 1000)
                 self._lifetimes[service_id] = _Lifetime(since_ms, state.clock_ms, former.peak_instances)
 
-    def _add_checks_expired(self, service_id: str, cause: Cause | None, state: State) -> None:
+    def _add_checks_expired(self, service_id: str, cause: _Removal, state: State) -> None:
         """Begin the loss of a service whose remaining instances all have expired TTL checks."""
         records = list(self._own_records(service_id))
         last = max(records, key=_expired_at_ms if self._times is None else self._expired_ms)
@@ -356,12 +386,26 @@ class Losses(Part):
 
     # The table
 
-    def _forget_old(self, now_ms: int) -> None:
+    def _forget_old(self, state: State) -> None:
+        now_ms = state.at_ms if self._times is None else state.clock_ms
         for _ in range(min(EXPIRIES_MAX, len(self._by_service))):
             oldest = next(iter(self._by_service.values()))
             if now_ms - self._lost_ms(oldest) < RETENTION_MS:
                 return
-            self._drop(oldest.key.service_id)
+            service_id = oldest.key.service_id
+            if service_id in self._catalog.copies.failover_counts and self._is_suspendable(service_id, state):
+                self._restart_retention(service_id, state)
+            else:
+                self._drop(service_id)
+
+    def _is_suspendable(self, service_id: str, state: State) -> bool:
+        """Whether a service has a loss that is reported again after a failover, however long that lasts."""
+        loss = self._by_service.get(service_id)
+        return loss is not None and not loss.dismissed and state.log_format >= formats.OUTAGES
+
+    def _restart_retention(self, service_id: str, state: State) -> None:
+        self._by_service.move_to_end(service_id)
+        self._add(self._by_service[service_id], state.clock_ms)
 
     def _make_room(self) -> None:
         """Drop dismissed losses, then those of the lowest rank. Frees a tenth of the room, because sorting is slow."""
@@ -381,6 +425,8 @@ class Losses(Part):
 
     def _add(self, loss: ServiceLoss, lost_ms: int) -> None:
         self._put(loss)
+        if not loss.dismissed:
+            self.dismissals.withdraw(loss.key.service_id)
         if self._times is not None:
             self._times.lost_ms[loss.key.service_id] = lost_ms
 
@@ -406,12 +452,16 @@ class Losses(Part):
         values: dict[str, object] = {"losses": (self.checksum, len(self._lifetimes), self._dropped_at_ms)}
         if (times := self._times) is not None:
             values["loss-times"] = times.inherited_until_ms, times.dropped_ms, sum(times.lost_ms.values()) % 2**64
+        if self.dismissals.by_service:
+            values["dismissals"] = self.dismissals.checksum
         return values
 
     def freeze(self, state: State) -> Section:
         head = self._dropped_at_ms, len(self._by_service), len(self._lifetimes)
         times = [] if self._times is None else [replace(self._times, lost_ms=self._times.lost_ms.copy())]
-        return Section(chain([head], list(self._by_service.values()), self._lifetimes.copy().items(), times))
+        dismissals = list(self.dismissals.by_service.items())
+        tail = [len(dismissals), *dismissals] if state.log_format >= formats.OUTAGES else []
+        return Section(chain([head], list(self._by_service.values()), self._lifetimes.copy().items(), times, tail))
 
     def restore(self, reader: SectionReader, state: State) -> None:
         self._dropped_at_ms, loss_count, lifetime_count = reader.row(tuple[int | None, int, int])
@@ -420,6 +470,14 @@ class Losses(Part):
         self._lifetimes = dict(reader.row(tuple[str, _Lifetime]) for _ in range(lifetime_count))
         if state.log_format >= formats.RETENTION_ON_LEASE_CLOCK:
             self._times = reader.row(_LeaseTimes)
+        if state.log_format >= formats.OUTAGES:
+            for _ in range(reader.row(int)):
+                self.dismissals.add(*reader.row(tuple[str, Dismissal]))
+
+
+def _is_crash(state: State) -> bool:
+    """Whether the current command reports a crash. Earlier formats treat that like any other unregistration here."""
+    return state.crash is not None and state.log_format >= formats.OUTAGES
 
 
 def _expired_at_ms(record: Record) -> int:

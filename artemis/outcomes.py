@@ -69,7 +69,7 @@ class Managed(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unk
 class Reported(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=8):
     """Outcome of a command that reports check results: positions of the results whose check is gone or has changed.
 
-    For ``DismissLosses``, the positions of the services that had no loss of instances to dismiss.
+    For ``DismissLosses``, the positions of the services that had no report to end.
     """
 
     revision: int

@@ -130,6 +130,10 @@ class RegistryState(State):
         """The own, imported or failover record with this key."""
         return self._copies.index_of(key.service_id).find(key)
 
+    def serving_count(self, service_id: str) -> int:
+        """The number of instances that serve a local or imported service (canonical id). Takes constant time."""
+        return self._catalog.serving.count(service_id)
+
     def service(self, service_id: str) -> ServiceView | None:
         """The service with this id in any case, or None if it has neither listed instances nor routes."""
         view = self.whole_service(service_id)

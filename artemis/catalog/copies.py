@@ -202,13 +202,15 @@ class Copies:
         service = self._local.service(key.service_id)
         self._local.put(key, record, (instance if service is None else service).service_id, replaced, hidden=False)
         self.count_failover(record, 1)
-        for part in state.serving_parts:  # only instances that serve in their own region have a failover record
-            part.on_serving(key.service_id)
+        for part in state.serving_parts:
+            part.on_failover(key.service_id, state)
 
     def remove_failover(self, record: Record, cause: Cause | None, state: State) -> None:
         self.count_failover(record, -1)
         self._roles.registered.pop(record.key, None)
         self._local.remove(record.key, record, _publish("delete", record, cause, state))
+        for part in state.serving_parts:
+            part.on_failover(record.service_id, state)
 
     def _store(
         self,

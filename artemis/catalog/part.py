@@ -132,7 +132,6 @@ class Catalog(Part):
 
     def __init__(self, state: State) -> None:
         self.index = ServiceIndex()
-        self.serving = Serving(self.index)
         self._restored_down: list[Record] = []
         """While a snapshot is loaded, its own records whose status is not ``up``."""
         self.quota = Quota()
@@ -152,6 +151,7 @@ class Catalog(Part):
         """What Consul's services will gain when the new address of their node reaches them. Change it with ``reserve``
         and ``release``. Its order differs between members."""
         self.copies = Copies(self.index, self.roles, state)
+        self.serving = Serving(self.index, self.copies)
         self._reserved = state.reserved
         self._suffixes = Counter[str]()
         """Number of own instance ids by the text after their last ``@``."""
@@ -545,7 +545,7 @@ class Catalog(Part):
                 self.remove(record, "unregistered", state)
             else:
                 for part in state.observing_parts:
-                    part.on_unregister_missing(key)
+                    part.on_unregister_missing(key, state)
         return Unregistered(state.revision, tuple(existed), tuple(conflicts))
 
     # Transactions

@@ -1,4 +1,4 @@
-"""How many instances serve each local service, without visiting them.
+"""How many instances serve each service, without visiting them.
 
 An instance *serves* if lookups list it and its own status is ``up``, as in the routing table. So held instances and
 failover records serve. The index counts a service's records and its hidden ones. This module adds the third term: the
@@ -7,31 +7,35 @@ listed records with another status. It is derived from the records, so snapshots
 
 from __future__ import annotations
 
+from artemis import formats
+from artemis.catalog.copies import Copies
 from artemis.catalog.services import ServiceIndex
 from artemis.model import Instance, Record, is_available
 from artemis.part import State
 
 
 class Serving:
-    """The serving instances of the local services. The catalog reports the own records that it lists or unlists."""
+    """The serving instances of all services. The catalog reports the own records that it lists or unlists."""
 
-    def __init__(self, index: ServiceIndex) -> None:
+    def __init__(self, index: ServiceIndex, copies: Copies) -> None:
         self._index = index
+        self._copies = copies
         self._listed_down: dict[str, set[int]] = {}
         """By service id: the lease ids of the listed records whose status is not ``up``. No set is empty."""
 
     def count(self, service_id: str) -> int:
-        """The number of instances that serve a service (canonical id)."""
+        """The number of instances that serve a local or imported service (canonical id)."""
         view = self._index.service(service_id)
         if view is None:
-            return 0
+            return self._copies.up[service_id]
         return len(view) - len(view.hidden) - len(self._listed_down.get(service_id, ()))
 
-    def is_last(self, record: Record) -> bool:
-        """Whether a stored record serves, and no other record of its service does."""
+    def is_last(self, record: Record, state: State) -> bool:
+        """Whether a stored record serves, and no other own record of its service does."""
         if self._index.hides(record) or record.lease_id in self._listed_down.get(record.service_id, ()):
             return False
-        return self.count(record.service_id) == 1
+        borrowed = self._copies.failover_counts[record.service_id] if state.log_format >= formats.OUTAGES else 0
+        return self.count(record.service_id) - borrowed == 1
 
     def on_listed(self, record: Record, instance: Instance, state: State) -> None:
         """Note that a record has entered lookups. ``instance`` is ``record.instance``."""

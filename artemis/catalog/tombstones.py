@@ -42,7 +42,7 @@ class Tombstone(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
     """Revision of the removal, which orders the tombstone among other history events. 0 before format 9."""
     actor: Actor | None = None
     crash: str | None = None
-    """How the instance's program crashed, if its unregistration said so. Since format 12."""
+    """How the instance's program crashed, if an unregistration said so, also a late one. Since format 12."""
 
     def stored(self) -> tuple[object, ...]:
         """The fields to encode. The last ones are left out unless they are set, because older formats lack them."""
@@ -103,17 +103,29 @@ class Tombstones(Part):
             )
             self._add(tombstone, instance.service_id)
 
+    def on_unregister_missing(self, key: InstanceKey, state: State) -> None:
+        # The supervisor of a hung program notices the crash only after the instance has expired.
+        tombstone = self.by_key.get(key)
+        if state.crash is None or state.log_format < formats.OUTAGES:
+            return
+        if tombstone is not None and tombstone.because != "unregistered":
+            self.size_bytes -= tombstone.size
+            self._put(msgspec.structs.replace(tombstone, crash=state.crash))
+
     def _add(self, tombstone: Tombstone, spelling: str | None = None) -> None:
         service_id = tombstone.key.service_id
         self.losses.pop(service_id, None)
         if tombstone.because in ("expired", "check-removed"):
             self.losses[service_id] = Loss(tombstone, spelling or service_id)
+        self._put(tombstone)
+
+    def _put(self, tombstone: Tombstone) -> None:
         self.by_key[tombstone.key] = tombstone
         self.size_bytes += tombstone.size
         while len(self.by_key) > ROWS_MAX or self.size_bytes > BYTES_MAX:
             _, oldest = self.by_key.popitem(last=False)
             loss = self.losses.get(oldest.key.service_id)
-            if loss is not None and loss.tombstone is oldest:
+            if loss is not None and loss.tombstone.key == oldest.key:
                 del self.losses[oldest.key.service_id]
             self.size_bytes -= oldest.size
             self.complete_since_ms = max(self.complete_since_ms, oldest.at_ms)

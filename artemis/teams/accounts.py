@@ -62,7 +62,9 @@ class Accounts:
     def __init__(self, teams: Mapping[str, Team], quotas: Amounts) -> None:
         self.by_team = {NO_TEAM: Account(NO_TEAM, None)} | {name: Account(name, teams[name].share) for name in teams}
         self.unowned = self.by_team[NO_TEAM]
-        self.of_service = _ServiceAccounts(Owners(teams.values(), "service"), self.by_team)
+        self.service_owners = Owners(teams.values(), "service")
+        """Never modified, so other threads may use it."""
+        self.of_service = _ServiceAccounts(self.service_owners, self.by_team)
         key_owners = Owners(teams.values(), "key")
         self._key_bounds = key_owners.bounds
         self._key_accounts = [self.by_team[name] for name in key_owners.teams]

@@ -1,7 +1,7 @@
 """Interruptions under random entries, against what a watcher of all changes can conclude.
 
 The model counts nothing. It replays the published changes into sets of serving instances, and reads the story of each
-service backwards from its end.
+service backwards from its end. These are the rules of log format 12; ``test_outage_rules`` has the later ones.
 """
 
 from collections import Counter, defaultdict
@@ -152,10 +152,10 @@ class Run:
             losses = first.registry.losses
             missing = losses.on_unregister_missing
 
-            def note_dismissal(key):
+            def note_dismissal(key, state):
                 if losses.is_last_removed(key):
                     noted.append(key.service_id)
-                missing(key)
+                missing(key, state)
 
             patch.setattr(losses, "on_unregister_missing", note_dismissal)
             outcomes = first.together(*commands)

@@ -9,7 +9,7 @@ from typing import get_args
 
 import pytest
 
-from artemis import formats, interruptions, losses, ownership, snapshot
+from artemis import dismissals, formats, interruptions, losses, ownership, snapshot
 from artemis.catalog import tombstones
 from artemis.catalog.commands import Register
 from artemis.commands import COMMANDS
@@ -43,6 +43,7 @@ LOWERED = (
     (index, "DEPARTURES_MAX", 20),
     (losses, "ROWS_MAX", 20),
     (interruptions, "BYTES_MAX", 20 * interruptions.ROW_BYTES_MIN),
+    (dismissals, "BYTES_MAX", 20 * dismissals.ROW_BYTES_MIN),
     (checks, "JOURNAL_MAX", 20),
     (ownership, "_RECENT_SETS_MAX", 20),
     (accounts, "CACHED_SERVICES_MAX", 20),

@@ -91,11 +91,11 @@ def rank_lost_services_by_time_alone(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "P9",
-    "losses.Losses.advance",
+    "losses.Losses._forget_old",
     Named("property/test_wall_clocks.py::test_the_same_log_retains_the_same_data_under_any_wall_clocks"),
 )
 def forget_losses_by_the_wall_clock(patch: pytest.MonkeyPatch) -> None:
-    rewrite(patch, Losses.advance, "state.at_ms if self._times is None else state.clock_ms", "state.at_ms")
+    rewrite(patch, Losses._forget_old, "state.at_ms if self._times is None else state.clock_ms", "state.at_ms")
     rewrite(patch, Losses._forget_old, "self._lost_ms(oldest)", "oldest.at_ms")
 
 

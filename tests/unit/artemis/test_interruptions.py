@@ -136,6 +136,18 @@ def test_whatever_dismisses_a_loss_ends_its_interruption_for_good():
     assert (replica.registry.instance_count, interrupted(replica)) == (0, {})
 
 
+@pytest.mark.parametrize("log_format", [formats.OUTAGES - 1, formats.OUTAGES])
+@pytest.mark.parametrize("has_check", [False, True])
+def test_a_late_crash_report_dismisses_nothing(log_format, has_check):
+    replica = CheckedReplica(log_format=log_format)
+    replica.add(LAST, *[CHECK] * has_check, ttl_ms=60_000 if has_check else 5_000)
+    wait(replica, 11_000)
+    replica.propose(crash(LAST))
+    registry, is_new = replica.registry, log_format == formats.OUTAGES
+    assert (len(registry.losses.current(0, registry)), len(interrupted(replica))) == (is_new, is_new or has_check)
+    assert snapshot.decode(frozen_bytes(registry)) == registry
+
+
 def test_an_old_backup_does_not_page_again():
     replica = CheckedReplica()
     replica.epoch_ms = NOW_MS

@@ -93,7 +93,7 @@ LAYERS = {
         "parts",
         "key_versions",
         "ownership losses",
-        "interruptions",
+        "dismissals interruptions",
         "teams",
         "keys",
         "coordination",
