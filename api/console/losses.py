@@ -1,4 +1,4 @@
-"""The page of *lost* services, whose instances all vanished without unregistering, and the form that dismisses one."""
+"""The page of *lost* services, whose instances all vanished without unregistering, and the form to dismiss outages."""
 
 from __future__ import annotations
 
@@ -15,12 +15,20 @@ async def lost(api: ApiClient, query: Form) -> PageContent:
 
 
 async def dismiss(api: ApiClient, query: Form) -> PageContent:
-    return PageContent({}, command_line("dismiss", required_field(query, "service")))
+    command = command_line("dismiss", required_field(query, "service"))
+    return PageContent({"back": _list_url(query)}, command)
 
 
 async def _submit_dismiss(api: ApiClient, form: Form) -> str:
     result = await api.write("lost-services/dismiss", {"service_ids": [required_field(form, "service")]})
-    return build_url("lost", seen=result.revision, done="dismiss" if result.content["dismissed"] else "unchanged")
+    return _list_url(form, seen=result.revision, done="dismiss" if result.content["dismissed"] else "unchanged")
+
+
+def _list_url(form: Form, **query: object) -> str:
+    """The list to return to from the form: the outages of its service, or the lost services."""
+    if form.get("back") == "outages":
+        return build_url("outages", service=form["service"], orderly="true", **query)
+    return build_url("lost", **query)
 
 
 FORMS: Mapping[str, FormPage] = {"dismiss": FormPage(dismiss, _submit_dismiss)}

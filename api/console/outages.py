@@ -9,7 +9,7 @@ from artemis.api.console.api_client import ApiClient, Row
 from artemis.api.console.content import PAGE_ROWS, PageContent, build_url, command_line
 from artemis.api.console.events import start_of_second, timeline_url
 from artemis.api.service.access.authenticator import DAY_MS
-from artemis.api.service.text import is_orderly_event
+from artemis.api.service.text import began_on_purpose, outage_kind
 
 OVERVIEW_OUTAGES = 100
 """The overview shows this many ongoing outages, and this many of the latest, so that neither displace the others."""
@@ -37,14 +37,16 @@ async def outages(api: ApiClient, query: Mapping[str, str]) -> PageContent:
 async def recent_outages(api: ApiClient) -> Row:
     """The last outage of each service that has had one within 24 hours, the ongoing ones first.
 
-    Besides the fields of the route, it has the start of that time as ``since``, and ``more_ongoing``.
+    Besides the fields of the route, it has the start of that time as ``since``, and ``more_ongoing``. A dismissal
+    counts as the end of an outage here.
     """
     since_ms = max(0, api.now_ms - DAY_MS)
     ongoing, latest = await asyncio.gather(
-        api.read("outages", ongoing="true", limit=OVERVIEW_OUTAGES),
+        api.read("outages", ongoing="true", undismissed="true", limit=OVERVIEW_OUTAGES),
         api.read("outages", since=since_ms, latest="true", limit=OVERVIEW_OUTAGES),
     )
-    by_service = {row["service_id"]: row for row in (*ongoing["outages"], *latest["outages"])}
+    recent = [row for row in latest["outages"] if "dismissed" not in row or row["dismissed"]["at"] >= since_ms]
+    by_service = {row["service_id"]: row for row in (*ongoing["outages"], *recent)}
     found = {**latest, "outages": list(by_service.values())}
     return {**_with_links(found), "since": since_ms, "more_ongoing": ongoing["truncated"]}
 
@@ -55,6 +57,8 @@ def _with_links(found: Row) -> Row:
 
 def _with_link(outage: Row) -> Row:
     """Add the link to the service's timeline. That ends with the failure, so that the cause is near its top."""
-    began_orderly = is_orderly_event(outage.get("event", {}))
-    until_ms = outage.get("until") if began_orderly or "start_unknown" in outage else outage["since"]
-    return {**outage, "began_orderly": began_orderly, "url": timeline_url(outage["service_id"], until_ms=until_ms)}
+    kind = outage_kind(outage)
+    failed_later = kind == "failure" and began_on_purpose(outage)
+    until_ms = outage.get("until") if failed_later or "start_unknown" in outage else outage["since"]
+    url = timeline_url(outage["service_id"], until_ms=until_ms)
+    return {**outage, "kind": kind, "failed_later": failed_later, "url": url}

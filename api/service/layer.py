@@ -117,7 +117,7 @@ class ServiceLayer:
         self.charts = ChartService(node, self.clock, self.history)
         self.outage_list = OutageList(node, self.clock, self.history.stored)
         self.outages = OutageReport(node, self.history)
-        self.losses = LossService(node, self.authorizer, self.clock)
+        self.losses = LossService(node, self.authorizer, self.clock, self.outage_list)
         self.service_health = ServiceHealthReport(node, self.counter, self.losses)
         self.hiding_nodes = HidingNodes(node)
         self.tokens = TokenService(node, self.clock, self.authorizer.authenticator)

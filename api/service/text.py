@@ -100,8 +100,16 @@ def change_texts(event: Mapping[str, Any]) -> list[str]:
     return [change_text(each["field"], each.get("before"), each.get("after")) for each in event.get("changes", ())]
 
 
-def is_orderly_event(event: Mapping[str, Any]) -> bool:
-    """Whether an event in a response is a drain, or an unregistration without a crash."""
+def outage_kind(outage: Mapping[str, Any]) -> str:
+    """``orderly``, ``drain`` or ``failure``, for an outage in a response."""
+    if outage["orderly"]:
+        return "orderly"
+    return "drain" if outage.get("drain") else "failure"
+
+
+def began_on_purpose(outage: Mapping[str, Any]) -> bool:
+    """Whether an outage in a response began with a drain, or with an unregistration without a crash."""
+    event = outage.get("event", {})
     return event.get("event") in ("unregistered", "pulled-out") and "detail" not in event
 
 

@@ -100,7 +100,7 @@ def test_each_page_shows_hostile_names_as_text_and_takes_nothing_from_elsewhere(
     console.register()
     query = {"service": {"id": HOSTILE}, "instance": {"service": HOSTILE, "instance": HOSTILE}}.get(name)
     page = console.get(name, **query) if query else console.get(ADDRESSES.get(name, name))
-    shown = {"services", "service", "instance", "find", "machines", "history", "traffic", ""}
+    shown = {"services", "service", "instance", "find", "machines", "history", "outages", "traffic", ""}
     assert (HOSTILE in page.text) == (name in shown)
     for tag, attributes in page.found:
         assert not [each for each in attributes if each.startswith("on") or each == "style"]

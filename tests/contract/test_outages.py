@@ -9,9 +9,12 @@ from artemis.api.console import outages as console_outages
 from artemis.api.console.events import iso_time
 from artemis.api.console.viewer import COOKIE
 from artemis.api.service.events import search
-from tests.support.console import HOSTILE, Console, assert_command_exists
+from artemis.api.service.text import outage_kind
+from tests.support.console import HOSTILE, Console, Elements, assert_command_exists
 from tests.support.http import ADMIN, NOW_MS, Api, pull_out
 from tests.support.linked_node import at, three_regions
+from tests.support.loopback import LoopbackCluster
+from tests.support.prometheus import service_series
 
 HOUR_MS = 3_600_000
 
@@ -82,37 +85,129 @@ CHECKED = other(checks=[{"type": "ttl", "ttl_ms": HOUR_MS}], lease_ttl_ms=HOUR_M
 
 
 @pytest.mark.parametrize(
-    ("steps", "event", "is_orderly"),
+    ("steps", "event", "kind"),
     [
-        ([stop], "unregistered", True),
-        ([drain], "pulled-out", True),
-        ([drain, stop], "pulled-out", True),
-        ([stop, CHECKED, report("passing")], "unregistered", True),
-        ([stop, other("STARTING"), other()], "unregistered", True),
-        ([other("starting"), drain], "pulled-out", True),
-        ([stop, other("starting"), other("down")], "unregistered", False),
-        ([stop, other("starting"), expire], "unregistered", False),
-        ([crash], "unregistered", False),
-        ([expire], "expired", False),
-        ([drain, expire], "pulled-out", False),
-        ([drain, crash], "pulled-out", False),
-        ([other("down"), stop], "unregistered", False),
-        ([stop, other("down"), other()], "unregistered", False),
-        ([CHECKED, report("failing"), drain], "pulled-out", False),
-        ([stop, CHECKED, report("failing")], "unregistered", False),
+        ([stop], "unregistered", "orderly"),
+        ([drain], "pulled-out", "drain"),
+        ([drain, stop], "pulled-out", "drain"),
+        ([stop, CHECKED, report("passing")], "unregistered", "orderly"),
+        ([stop, other("STARTING"), other()], "unregistered", "orderly"),
+        ([other("starting"), drain], "pulled-out", "drain"),
+        ([stop, other("starting"), other("down")], "unregistered", "failure"),
+        ([stop, other("starting"), expire], "unregistered", "failure"),
+        ([crash], "unregistered", "failure"),
+        ([expire], "expired", "failure"),
+        ([drain, expire], "pulled-out", "failure"),
+        ([drain, crash], "pulled-out", "failure"),
+        ([other("down"), stop], "unregistered", "failure"),
+        ([stop, other("down"), other()], "unregistered", "failure"),
+        ([CHECKED, report("failing"), drain], "pulled-out", "failure"),
+        ([stop, CHECKED, report("failing")], "unregistered", "failure"),
     ],
 )
-def test_an_orderly_period_is_shown_only_on_request(console, steps, event, is_orderly):
+def test_an_orderly_period_is_shown_only_on_request(console, steps, event, kind):
     console.register()
     for step in steps:
         step(console)
         read(console.api)  # so that each step changes a stored period
     (row,) = read(console.api, orderly="true")["outages"]
-    assert (row["event"]["event"], row["orderly"]) == (event, is_orderly)
-    shown = [] if is_orderly else ["orders"]
+    assert (row["event"]["event"], outage_kind(row)) == (event, kind)
+    shown = [] if kind == "orderly" else ["orders"]
     assert services(console.api) == shown == [name for name, _ in console.get("outages").rows("Service", "To")]
     assert [name for name, _ in console.get().rows("Service", "To")] == shown
     assert console.get("outages", orderly="true").column("Service") == ["orders"]
+
+
+def headline(console):
+    """The overview's headline, and whether it is red."""
+    source = console.source("", uncached=str(console.node.registry.applied_index))
+    heading = source.partition("<h1>")[2].partition("</h1>")[0]
+    return Elements(heading).text.strip(), "problem" in heading
+
+
+HEALTHY = ("All members and services are healthy.", False)
+
+
+def test_a_drain_after_an_expiry_is_listed_with_its_author_and_is_not_red_once_it_has_ended(console):
+    console.register(lease_ttl_ms=5_000)
+    console.register("orders", "b", ip="10.0.0.2")
+    console.cluster.advance(11_000)
+    console.operate("pull-out", machine={"ip": "10.0.0.2"}, reason=HOSTILE)
+    (row,) = read(console.api)["outages"]
+    assert (row["drain"], row["by"], row["reason"], headline(console)[1]) == (True, "ann", HOSTILE, True)
+
+    console.operate("bring-back", machine={"ip": "10.0.0.2"})
+    assert headline(console) == HEALTHY
+    ((by, details),) = console.get("outages").rows("By", "Details")
+    assert ("ann" in by, details) == (True, f"{HOSTILE} drain")
+
+
+@pytest.mark.parametrize("steps", [[expire], [crash], [drain], [drain, stop], [drain, expire]])
+@pytest.mark.parametrize("age_ms", [0, 20 * 24 * HOUR_MS])
+def test_the_row_of_a_retired_service_dismisses_it(console, steps, age_ms):
+    console.register(lease_ttl_ms=60_000 if expire in steps else 100 * HOUR_MS)
+    for step in steps:
+        step(console)
+    console.cluster.advance(age_ms)
+    assert headline(console)[1]
+    form = console.get(console.get("outages").link("dismiss?"))
+    result = console.confirm("dismiss", form)
+    assert ("Dismissed." in result.text, result.column("To")) == (True, ["dismissed"])
+    assert not [link for link in result.links() if link.startswith("dismiss")]
+    assert headline(console) == HEALTHY
+    assert (services(console.api, ongoing="true"), services(console.api, undismissed="true")) == (["orders"], [])
+    assert "Nothing changed." in console.confirm("dismiss", form).text
+
+
+def test_a_dismissal_names_only_the_services_that_had_an_outage(console):
+    console.register("served")
+    console.register()
+    stop(console)
+    body = {"service_ids": ["served", "typo", "ORDERS", "orders"]}
+    assert console.api.post("/api/lost-services/dismiss", body, **ADMIN).json()["dismissed"] == ["orders"]
+    assert read(console.api, orderly="true")["outages"][0]["dismissed"]["address"] == "127.0.0.1"
+
+
+def test_a_crash_report_after_an_expiry_dismisses_nothing_and_is_explained(console):
+    console.register()
+    expire(console)
+    crash(console)
+    series = service_series(console.api.get("/metrics/services"))
+    assert (series["lost", "orders"], series["interrupted", "orders"]) == (1, 1)
+    for query in "service=orders", "service=orders&instance=a":
+        assert "then reported that it crashed with signal SIGABRT" in console.api.get(f"/api/why?{query}").text
+
+
+def test_the_headline_has_an_interruption_without_a_history(console):
+    console.api.app.state.deps.layer.recorder._store = None
+    console.register()
+    crash(console)
+    assert headline(console) == ("All members are healthy. 1 service has an ongoing outage.", True)
+
+
+def test_the_outage_of_an_imported_service_is_dismissed_each_time():
+    linked = three_regions()
+    for _ in range(2):
+        linked.remove(at("eu", "stock", 2))
+        response = linked.api.post("/api/lost-services/dismiss", {"service_ids": ["stock@eu"]})
+        assert response.json()["dismissed"] == ["stock@eu"]
+        linked.add(at("eu", "stock", 2))
+    assert ["dismissed" in row for row in read(linked.api, service="stock@eu")["outages"]] == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("members", "away", "advice"),
+    [
+        (3, ["n2"], "The other members are electing a new leader."),
+        (3, ["n2", "n3"], "The cluster needs a quorum. Start n2 or n3."),
+        (5, ["n2", "n3"], "The other members are electing a new leader."),
+        (5, ["n2", "n3", "n4", "n5"], "The cluster needs a quorum. Start 2 of n2, n3, n4, n5."),
+    ],
+)
+def test_the_overview_advises_starting_only_the_members_that_a_quorum_needs(members, away, advice):
+    cluster = LoopbackCluster(*[f"n{number + 1}" for number in range(members)])
+    cluster.leader_id, cluster["n1"].disconnected = None, set(away)
+    assert advice in Elements(Api(cluster["n1"]).get("/ui/").text).text
 
 
 def test_times_teams_and_read_limits_select_periods(console):
@@ -219,7 +314,7 @@ def test_later_outages_that_have_ended_do_not_displace_an_ongoing_one(console, m
 
     for name in "abc":
         unregister(console, name, x_artemis_crash="1")
-    assert "2+ services have ongoing outages." in console.get(uncached="1").text
+    assert "4+ services have ongoing outages." in console.get(uncached="1").text
     assert services(console.api, ongoing="true", latest="true") == ["c", "b", "a", "orders"]
 
 

@@ -13,6 +13,7 @@ from artemis.auth.scopes import ServiceScope
 from artemis.catalog.commands import Unregister
 from artemis.changes import ALL_SOURCES, InstanceChange
 from artemis.commands import decode_entry
+from artemis.losses import DismissLosses
 from artemis.management import sweep
 from artemis.part import StateLimits
 from artemis.registry import Registry
@@ -30,6 +31,7 @@ class Period:
     revisions: range
     """Those of the entry that began it."""
     is_orderly: bool
+    is_drain: bool
     until_ms: int | None = None
     last_revision: int | None = None
     """That before the entry that ended it."""
@@ -54,10 +56,13 @@ def periods_of(log):
                     period.until_ms, period.last_revision = registry.at_ms, revision
             elif name in open_periods:
                 open_periods[name].is_orderly &= not has_failed
+                open_periods[name].is_drain &= not has_failed
             elif name in served or has_failed:
-                is_orderly = not has_failed and bool(causes & {"unregistered", "pulled-out"})
+                cause = None if has_failed else [each.because for each in own if not each.hidden][-1]
                 revisions = range(revision + 1, registry.revision + 1)
-                open_periods[name] = Period(name, registry.at_ms, revisions, is_orderly)
+                open_periods[name] = Period(
+                    name, registry.at_ms, revisions, cause == "unregistered", cause == "pulled-out"
+                )
                 periods.append(open_periods[name])
     return periods
 
@@ -75,6 +80,8 @@ class OutageScenario(DisturbedMembers):
         if self.random.random() < 0.15:
             view = self.cluster["n1"].registry.whole_service(self.random.choice(LOCAL))
             self.apply(Unregister(tuple(record.key for record in view or () if record.source == "own")))
+        if self.random.random() < 0.1:
+            self.apply(DismissLosses((self.random.choice(NAMES),)))
 
     async def roll_back(self, patch):
         member = self.rolled_back
@@ -113,6 +120,9 @@ class OutageScenario(DisturbedMembers):
         for outage in found:
             period = assert_is_exact(outage, expected)
             assert (outage.until_ms, outage.kind.is_orderly) == (period.until_ms, period.is_orderly)
+            assert outage.notes.is_drain == period.is_drain
+            assert (outage.notes.by == "ann") == (outage.event.event.action is not None)
+            self.seen["dismissed"] += outage.notes.dismissal is not None
             self.seen.update([outage.kind.name, outage.event.event.event])
             self.seen["failed later"] += outage.event.event.event == "unregistered" and not period.is_orderly
 
@@ -177,7 +187,7 @@ class OutageScenario(DisturbedMembers):
 
 
 def summary(outage):
-    return outage.service_id, outage.position, outage.until_ms, outage.kind, outage.event.event.event
+    return outage.service_id, outage.position, outage.until_ms, outage.kind, outage.event.event.event, outage.notes
 
 
 def covering(periods, service_id, revision):
@@ -217,3 +227,4 @@ def test_members_list_the_outages_or_report_a_gap(monkeypatch, tmp_path, first_s
     monkeypatch.setattr(sweep, "SEARCHED_MAX", 4)  # so that a pull-out takes several entries
     seen = sum((asyncio.run(run(seed, tmp_path / str(seed))) for seed in (first_seed, first_seed + 1)), Counter())
     assert set(seen) >= {"FAILURE", "ORDERLY", "IMPORTED_FAILURE", "failed later", "unknown starts", "unknown ends"}
+    assert seen["dismissed"]

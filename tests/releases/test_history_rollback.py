@@ -33,6 +33,11 @@ def send(node, action, instances):
     assert node.http.post(f"/api/registry/{action}", json=body).json()["response_status"]["status"] == "success"
 
 
+def traffic(node, action):
+    body = {"instance": {"service_id": "drained", "instance_id": "a"}, "by": "ann", "reason": "retired"}
+    assert node.http.post(f"/api/{action}", json=body).json()["response_status"]["status"] == "success"
+
+
 def outage(node, service_id, **fields):
     for action in ("register", "unregister", "register"):
         send(node, action, [instance(service_id, "a") | {"lease_ttl_ms": 3_600_000, **fields}])
@@ -66,9 +71,14 @@ def test_each_version_reads_and_continues_what_the_other_has_recorded(current, t
         assert history(node, service="before")["events"] == recorded["before"]
         outage(node, "upgraded")
         recorded["upgraded"] = history(node, service="upgraded")["events"]
+        set_status(node, "up", "drained")
+        traffic(node, "pull-out")
+        assert outages(node)[0]["drained"] == [(False, False, True)]
 
     with old.node(tmp_path, ports, size) as node:
         assert {name: history(node, service=name)["events"] for name in recorded} == recorded
+        traffic(node, "bring-back")
+        assert outages(node)[0]["drained"] == [(False, False, False)]
         run_jobs(node, "second", 12)
         outage(node, "rolled-back")
         recorded["rolled-back"] = history(node, service="rolled-back")["events"]
@@ -79,6 +89,8 @@ def test_each_version_reads_and_continues_what_the_other_has_recorded(current, t
         assert {name: history(node, service=name)["events"] for name in recorded} == recorded
         found = history(node)
         assert (found["events"], found["complete_since"]) == (latest["events"], latest["complete_since"])
+        (row,) = node.http.get("/api/outages?service=drained").json()["outages"]
+        assert (row["drain"], row["by"], "until" in row) == (True, "ann", True)
         run_jobs(node, "third", 12)
         outage(node, "again")
         assert "gaps" not in history(node, service="again")
@@ -103,7 +115,7 @@ def outages(node):
     for row in found["outages"]:
         states = ("start_unknown" in row, "end_unknown" in row, "until" not in row)
         periods.setdefault(row["service_id"], []).append(states)
-    return periods, found["gaps"]
+    return periods, found.get("gaps", [])
 
 
 def test_the_file_of_0_8_0_opens_without_its_passwords_and_takes_new_events(current, tmp_path):

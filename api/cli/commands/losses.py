@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from typing import Any
+
 import click
 
 from artemis.api.cli.api_client import need_leader, read, write
@@ -41,14 +44,14 @@ def lost(text: str, team: str | None, interrupted: bool) -> None:
     show(result, table(("SERVICE", "LIVED", "PEAK", "CAUSE", "TIME", "LAST INSTANCE"), *rows))
 
 
-@click.command(cls=CliCommand, short_help="Stop reporting that a service is lost.")
+@click.command(cls=CliCommand, short_help="Declare that the outage of a service is expected.")
 @click.argument("services", metavar="[SERVICE]...", nargs=-1)
-@single_option("--prefix", metavar="TEXT", strict=True, help="All lost or interrupted services that begin with TEXT.")
+@single_option("--prefix", metavar="TEXT", strict=True, help="All services that begin with TEXT and have an outage.")
 def dismiss(services: tuple[str, ...], prefix: str | None) -> None:
-    """Clear the finding service-lost for each SERVICE. If the service returns and is lost again, it is reported again.
+    """Dismiss the ongoing outage of each SERVICE, for example because the service is retired.
 
-    This also clears an interruption: the report that a service's last serving instance has failed, which fires an
-    alert.
+    Its finding and its page end, unless an instance is still failing or down. The outage stays listed, as dismissed. If
+    the service returns and fails again, it is reported again.
 
     Example: artemis dismiss --prefix batch-
     """
@@ -57,16 +60,24 @@ def dismiss(services: tuple[str, ...], prefix: str | None) -> None:
     wanted = list(map(canonical, services))
     if prefix:
         need_leader()
-        rows = read("lost-services", text=prefix, limit=1000)["services"]
-        rows += read("lost-services", text=prefix, interrupted="true", limit=1000)["services"]
-        names = dict.fromkeys(row["service_id"] for row in rows)
+        names = dict.fromkeys(row["service_id"] for row in _dismissible(prefix))
         wanted = [name for name in names if name.startswith(canonical(prefix))]
     dismissed: list[str] = []
     for start in range(0, len(wanted), BATCH_SIZE):
         reply = write("lost-services/dismiss", {"service_ids": wanted[start : start + BATCH_SIZE]})
         dismissed += reply.content["dismissed"]
     if not dismissed:
-        raise CommandError("no such service is reported as lost; see artemis lost", code="not-found")
-    show({"dismissed": dismissed}, [printable(f"dismissed the loss of {name}") for name in dismissed])
+        raise CommandError("no such service has an outage to dismiss; see artemis outages --ongoing", code="not-found")
+    show({"dismissed": dismissed}, [printable(f"dismissed the outage of {name}") for name in dismissed])
     for name in sorted(set(wanted) - set(dismissed)):
-        warn(f"{name!r} is not reported as lost.")
+        warn(f"{name!r} has no outage to dismiss.")
+
+
+def _dismissible(text: str) -> Iterator[dict[str, Any]]:
+    """The rows of lost and interrupted services with ``text`` in their id, and of all other ongoing outages."""
+    yield from read("lost-services", text=text, limit=1000)["services"]
+    yield from read("lost-services", text=text, interrupted="true", limit=1000)["services"]
+    page: dict[str, Any] = {"older": None}
+    while "older" in page:
+        page = read("outages", ongoing="true", before=page["older"], limit=1000)
+        yield from (row for row in page["outages"] if "dismissed" not in row)

@@ -20,7 +20,7 @@ from artemis.api.cli.commands.history import (
 )
 from artemis.api.cli.options import CliCommand, single_option
 from artemis.api.cli.output import hint, printable, show, time_of
-from artemis.api.service.text import change_texts, is_orderly_event
+from artemis.api.service.text import began_on_purpose, change_texts, outage_kind
 from artemis.api.service.times import duration
 
 _COLUMNS = ("SERVICE", "FROM", "TO", "DURATION", "KIND", "EVENT", "INSTANCE", "DETAILS")
@@ -42,7 +42,7 @@ _COLUMNS = ("SERVICE", "FROM", "TO", "DURATION", "KIND", "EVENT", "INSTANCE", "D
 @click.option(
     "--orderly",
     is_flag=True,
-    help="Also show outages that began with an orderly stop or a drain, such as the end of a job.",
+    help="Also show outages that began with an orderly stop, such as the end of a job.",
 )
 @click.option("--ongoing", is_flag=True, help="Show only outages that have not ended.")
 @click.option("--latest", is_flag=True, help="Show only the last outage of each service.")
@@ -65,7 +65,7 @@ def outages(
     if service and not rows:
         hint_other_spelling(service)
     if not rows and not orderly:
-        hint("Periods that began with an orderly stop or a drain are hidden. To show them, add --orderly.")
+        hint("Periods that began with an orderly stop are hidden. To show them, add --orderly.")
     if "older" in found:
         hint(f"For older outages, repeat the command with --before {printable(found['older'])}")
     _hint_incomplete(found, since or 0)
@@ -79,12 +79,18 @@ def _row(outage: Mapping[str, Any]) -> tuple[object, ...]:
         end = _bounded_time(outage["until"], is_exact="end_unknown" not in outage)
         if "start_unknown" not in outage and "end_unknown" not in outage:
             length = duration(max(0, outage["until"] - outage["since"]))
-    kind = "orderly" if outage["orderly"] else "failure"
+    kind = outage_kind(outage)
     details = event.get("detail") or ", ".join(change_texts(event)) or None
     if "deleted_token" in event:
         details = f"its token {event['deleted_token']} was deleted at {time_of(event['token_deleted_at'])}"
-    elif is_orderly_event(event) and not outage["orderly"]:
-        details = "an instance was failing, down or lost"
+    notes = [details]
+    if "by" in outage:
+        notes.append(f"by {outage['by']}: {outage.get('reason', 'no reason given')}")
+    if kind == "failure" and began_on_purpose(outage):
+        notes.append("an instance was failing, down or lost")
+    if "dismissed" in outage:
+        notes.append(f"dismissed at {time_of(outage['dismissed']['at'])}")
+    details = "; ".join(filter(None, notes)) or None
     return outage["service_id"], start, end, length, kind, event.get("event"), event.get("instance_id"), details
 
 

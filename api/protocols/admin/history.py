@@ -38,6 +38,7 @@ from artemis.api.service.reports.outage_list import OutageQuery
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
 from artemis.api.service.text import is_blank, shown
 from artemis.api.service.validation import INT64_MAX
+from artemis.dismissals import Dismissal
 from artemis.errors import InvalidInput
 from artemis.model import canonical
 
@@ -117,7 +118,7 @@ async def availability(deps: Dependencies, request: DialectRequest) -> ApiRespon
 
 async def outages(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List the periods in which nothing served a service, the latest start first."""
-    names = ("service", "team", "since", "until", "orderly", "ongoing", "latest", "before", "limit")
+    names = ("service", "team", "since", "until", "orderly", "ongoing", "latest", "undismissed", "before", "limit")
     given = read_parameters(request.query, (*names, *READ_PARAMETERS))
     since_ms, until_ms = _read_times(given)
     if since_ms > until_ms:
@@ -133,6 +134,7 @@ async def outages(deps: Dependencies, request: DialectRequest) -> ApiResponse:
         has_orderly=read_flag(given, "orderly"),
         is_open_only=read_flag(given, "ongoing"),
         is_latest_only=read_flag(given, "latest"),
+        has_dismissed=not read_flag(given, "undismissed"),
         before=_read_cursor(given),
     )
 
@@ -156,17 +158,26 @@ async def outages(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 
 
 def _outage_fields(outage: Outage, team: str | None) -> Fields:
+    notes = outage.notes
     values = {
         "service_id": outage.service_id,
         "since": outage.since_ms,
         "until": UNSET if outage.until_ms is None else outage.until_ms,
         "orderly": outage.kind.is_orderly,
+        "drain": notes.is_drain or UNSET,
+        "by": notes.by or UNSET,
+        "reason": notes.reason or UNSET,
+        "dismissed": UNSET if notes.dismissal is None else _dismissal_fields(notes.dismissal),
         "start_unknown": outage.is_start_unknown or UNSET,
         "end_unknown": outage.is_end_unknown or UNSET,
         "team": team or UNSET,
         "event": UNSET if outage.event is None else _event_fields(outage.event, collapse=False),
     }
     return to_fields(values)
+
+
+def _dismissal_fields(dismissal: Dismissal) -> Fields:
+    return to_fields({"at": dismissal.at_ms, "address": dismissal.address or UNSET, "actor": dismissal.actor or UNSET})
 
 
 def _read_times(given: Mapping[str, str]) -> tuple[int, int]:

@@ -1,4 +1,4 @@
-"""``…/api/lost-services``: list and dismiss the services with the finding ``service-lost``.
+"""``…/api/lost-services``: list the services with the finding ``service-lost``, and dismiss outages.
 
 A service is lost when its last instance has expired or a check has removed it, or when the TTL checks of all its
 instances have expired.
@@ -23,7 +23,7 @@ from artemis.model import canonical
 
 
 class Dismissal(Struct, frozen=True, forbid_unknown_fields=True):
-    """The services whose loss is expected."""
+    """The services whose outage is expected."""
 
     service_ids: Annotated[tuple[str, ...], Meta(min_length=1, max_length=100)]
 
@@ -52,7 +52,7 @@ async def lost_services(deps: Dependencies, request: DialectRequest) -> ApiRespo
 
 
 async def dismiss(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """Stop reporting services as lost or interrupted, and respond with the ids of the ones that were reported."""
+    """Dismiss the outages of services, and respond with the ids of the ones that had an outage to dismiss."""
     body = await parse_body(request, deps.settings, Dismissal)
     call = call_context(request, deps.options.write(request))
     dismissed = await deps.layer.losses.dismiss(call, body.service_ids)

@@ -60,7 +60,8 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
     ),
     "trouble": (
         "Only problems: instances that are neither available nor pulled out; services with such an instance, "
-        "or whose instances are all pulled out; machines that are pulled out or have an unavailable instance.",
+        "or whose instances are all pulled out, unless that is dismissed; machines that are pulled out or have an "
+        "unavailable instance.",
         {"type": "boolean"},
     ),
     "warnings": ("With `trouble`: also count a check's warning as a problem.", {"type": "boolean"}),
@@ -126,11 +127,11 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
     ),
     "outages:until": ("Only outages that had begun by this time, in milliseconds since 1970-01-01 UTC.", _COUNT),
     "orderly": (
-        "Include orderly outages: those that began with an unregistration or a drain, and had no "
-        "failing, down or lost instance.",
+        "Include orderly outages: those that began with an unregistration, and had no failing, down or lost instance.",
         {"type": "boolean"},
     ),
     "ongoing": ("Only outages whose end this member has not recorded.", {"type": "boolean"}),
+    "undismissed": ("Only outages that are not dismissed.", {"type": "boolean"}),
     "latest": ("Only the last matching outage of each service.", {"type": "boolean"}),
     "period": ("The length of the chart.", {"type": "string", "enum": list(PERIODS), "default": "1h"}),
     "wait": ("How long to wait for a change, in milliseconds.", {**_COUNT, "example": 30_000}),

@@ -375,6 +375,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 "orderly",
                 "ongoing",
                 "latest",
+                "undismissed",
                 "before",
                 "limit",
                 *_READ,
@@ -481,11 +482,11 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         ),
         DocumentedOperation(
             "dismissLosses",
-            "Stop reporting that services are lost or interrupted",
+            "Dismiss the ongoing outages of services",
             "A service that returns and is lost again is reported again.",
             response(
                 "DismissedLosses",
-                dismissed=described(list[str], "The given services that were being reported as lost or interrupted."),
+                dismissed=described(list[str], "The given services that had an outage to dismiss."),
             ),
             {"dismissed": []},
             _WRITE,

@@ -257,7 +257,18 @@ Outage = derive(
     service_id=described(str, "In lower case."),
     since=Millis,
     until=described(int, "Milliseconds since 1970. Absent while the outage lasts.", extra_json_schema=INT64),
-    orderly=described(bool, "It began with an unregistration or a drain, and had no failing, down or lost instance."),
+    orderly=described(bool, "It began with an unregistration, and had no failing, down or lost instance."),
+    drain=described(bool, "It began with a drain, and had no failing, down or lost instance."),
+    by=described(str, "The author of the pull-out that began it."),
+    reason=described(str, "The reason of that pull-out."),
+    dismissed=derive(
+        "OutageDismissal",
+        "Who has dismissed the outage, and when.",
+        required="at",
+        at=Millis,
+        address=str,
+        actor=ActorInfo,
+    ),
     start_unknown=described(
         bool, "The member found the outage after a gap in its history, so it may have begun before `since`."
     ),

@@ -22,11 +22,18 @@ class _Sweep(NamedTuple):
     brings_back: bool
 
 
+class Action(NamedTuple):
+    """A pull-out or a bring-back."""
+
+    id: ActionId
+    event: OperatorEvent
+
+
 class PendingActions:
     """The pull-outs and bring-backs whose effects are not complete. A large one takes several log entries."""
 
     def __init__(self) -> None:
-        self._actions: dict[_Sweep, ActionId] = {}
+        self._actions: dict[_Sweep, Action] = {}
         self.first_index = 0
         """The log entry of the oldest one. 0 if there is none."""
 
@@ -34,21 +41,21 @@ class PendingActions:
         sweep = _Sweep(event.target.canonical, event.event == "bring-back")
         self._actions.pop(_Sweep(sweep.target, not sweep.brings_back), None)
         if sweep.brings_back or sweep not in self._actions:
-            self._actions[sweep] = action
+            self._actions[sweep] = Action(action, event)
         self.first_index = self.first_index or index
 
     def clear(self) -> None:
         self._actions.clear()
         self.first_index = 0
 
-    def cause_of(self, observed: InstanceObservation) -> ActionId | None:
+    def cause_of(self, observed: InstanceObservation) -> Action | None:
         """The action whose effect a change is.
 
         Of several pending actions that cover the instance, the first pull-out hid it, and the last bring-back freed it.
         """
         brings_back = observed.change.because == "brought-back"
         found = [action for target in observed.targets if (action := self._actions.get(_Sweep(target, brings_back)))]
-        found.sort(key=lambda action: action.number, reverse=brings_back)
+        found.sort(key=lambda action: action.id.number, reverse=brings_back)
         return found[0] if found else None
 
 

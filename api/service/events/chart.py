@@ -16,9 +16,7 @@ from artemis.api.service.events.queries import Extent, Levels
 from artemis.api.service.events.schema import HOUR_S, MINUTE_S
 from artemis.api.service.events.search import HistorySearch
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.api.service.slicing import slices
 from artemis.api.service.validation import INT64_MAX
-from artemis.model import is_available
 
 ACTIONS_MAX = 200
 """A chart has the newest actions up to this number."""
@@ -67,7 +65,9 @@ class ChartService:
     async def chart(self, service_id: str, period: Period) -> Chart:
         """The chart of a service (canonical id), which the caller may read."""
         # Before the database is read, so that it is not newer than the levels.
-        current, revision = await serving_now(self._node, service_id), self._node.registry.revision
+        registry = self._node.registry
+        current = registry.serving_count(service_id) if registry.whole_service(service_id) else None
+        revision = registry.revision
         # The clock of the leader, which stamps the entries, may be ahead of this node's.
         now_s = max(self._clock.now_ms(), self._node.registry.at_ms) // 1000
         since_s = now_s - now_s % period.step_s - (period.points - 1) * period.step_s
@@ -87,14 +87,6 @@ class ChartService:
         return Chart(
             since_s * 1000, period.step_s * 1000, serving, gaps, actions.rows, actions.truncated, stored.problem
         )
-
-
-async def serving_now(node: ReplicatedRegistry, service_id: str) -> int | None:
-    """The number of a service's serving instances, including held ones. None if it has no instance."""
-    view = node.registry.whole_service(service_id)
-    if view is None or not len(view):
-        return None
-    return sum([is_available(record.instance) async for chunk in slices(view.records) for record in chunk])
 
 
 class _Span(NamedTuple):
@@ -135,7 +127,8 @@ class _Window(NamedTuple):
 def _spans(levels: Levels, current: int | None, window: _Window, *, is_behind: bool) -> list[_Span]:
     """Each level, and the periods between them, in which the number stayed the same unless there was a gap.
 
-    ``current``: as from ``serving_now``. ``is_behind``: whether the database may lack the latest changes.
+    ``current``: how many instances serve now, or None if the service has none. ``is_behind``: whether the database may
+    lack the latest changes.
     """
     extent, width_ms = levels.extent, window.period.width_s * 1000
     spans = []

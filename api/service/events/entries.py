@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Iterator
 from msgspec import Struct
 
 from artemis.api.service.events.actions import ActionRow, RouteNames, action_rows, route_names
-from artemis.api.service.events.causes import Registrants
+from artemis.api.service.events.causes import Action, Registrants
 from artemis.api.service.events.conversion import Circumstances, instance_row, keys_row, primary_event, token_event
 from artemis.api.service.events.model import ENTRY, Flag, OperatorEvent, Row
 from artemis.api.service.events.outage_model import Transition
@@ -19,6 +19,7 @@ from artemis.api.service.slicing import HEAVY_BATCH_SIZE, INSTANCE_BYTES, MEDIUM
 from artemis.api.service.work import pause
 from artemis.auth.tokens import TokenObservation
 from artemis.coordination.primaries import ElectionObservation
+from artemis.dismissals import DismissalObservation
 from artemis.keys.model import KeysChanged
 from artemis.management.model import LinkChange
 from artemis.observations import EntryEnd, InstanceObservation, OperationObservation
@@ -121,44 +122,53 @@ class BatchConversion:
             yield from _unnumbered_rows(entry)
         else:  # it is replayed, and only later entries need to know about it
             unserved = self._session.serving.advance(entry.steps, entry.end.at_ms, None)
-            self._note_replayed([step for step in entry.steps if step.service_id in unserved])
-            for action in actions.values():
-                self._begin(action, entry)
+            self._note_replayed(entry, actions, unserved)
         if not entry.end.is_sweeping:
             self._session.actions.clear()
 
-    def _note_replayed(self, steps: list[Step]) -> None:
-        transitions = EntryTransitions(self._session.serving)
-        for step in steps:
-            observed = step.observed
-            known = Circumstances(observed.former, observed.stored, self._session.serving[step.service_id])
-            transitions.note(step, instance_row(observed.change, self._session.offset_ms, known))
+    def _note_replayed(self, entry: _Entry, actions: dict[int, ActionRow], unserved: set[str]) -> None:
+        transitions, session = EntryTransitions(self._session.serving), self._session
+        for each in entry.observations:
+            if not isinstance(each, Step):
+                self._note_operator(each, entry, actions, transitions)
+            elif each.service_id in unserved:
+                observed = each.observed
+                known = Circumstances(observed.former, observed.stored, session.serving[each.service_id])
+                row = instance_row(observed.change, session.offset_ms, known)
+                transitions.note(each, row, session.actions.cause_of(observed))
         self.transitions += transitions
 
     def _changes(self, entry: _Entry, actions: dict[int, ActionRow], unserved: set[str]) -> Iterator[Row]:
         """Yield the events of instances and keys. Their causes depend on the order within the entry."""
-        transitions = EntryTransitions(self._session.serving) if unserved else None
+        transitions = EntryTransitions(self._session.serving)
         for each in entry.observations:
             if isinstance(each, Step):
-                row = self._instance_row(each)
-                if transitions is not None and each.service_id in unserved:
-                    transitions.note(each, row)
+                action = self._session.actions.cause_of(each.observed) if each.observed.targets else None
+                row = self._instance_row(each, action)
+                if each.service_id in unserved:
+                    transitions.note(each, row, action)
                 yield row
             elif isinstance(each, KeysChanged):
                 self._work += len(each.writes) // 50
                 yield keys_row(each)
             elif isinstance(each, TokenObservation):
                 self.registrants.note_token(each, entry.end.at_ms)
-            elif isinstance(each, OperationObservation) and each.number in actions:
-                self._begin(actions[each.number], entry)
-        if transitions is not None:
-            self.transitions += transitions
+            else:
+                self._note_operator(each, entry, actions, transitions)
+        self.transitions += transitions
 
-    def _begin(self, action: ActionRow, entry: _Entry) -> None:
-        if isinstance(action.row.event, OperatorEvent):
-            self._session.actions.begin(action.row.event, action.id, entry.end.index)
+    def _note_operator(
+        self, observation: object, entry: _Entry, actions: dict[int, ActionRow], transitions: EntryTransitions
+    ) -> None:
+        """Note a dismissal, a pull-out or a bring-back."""
+        if isinstance(observation, DismissalObservation):
+            transitions.note_dismissal(observation)
+        elif isinstance(observation, OperationObservation):
+            action = actions.get(observation.number)
+            if action is not None and isinstance(action.row.event, OperatorEvent):
+                self._session.actions.begin(action.row.event, action.id, entry.end.index)
 
-    def _instance_row(self, step: Step) -> Row:
+    def _instance_row(self, step: Step, action: Action | None) -> Row:
         observed, session = step.observed, self._session
         self._work += len(observed.change.encoded) // INSTANCE_BYTES
         known = Circumstances(
@@ -167,7 +177,7 @@ class BatchConversion:
             serving=session.serving[step.service_id],
             alters_availability=step.delta != 0,
             begins_outage=step.begins_outage,
-            action=session.actions.cause_of(observed) if observed.targets else None,
+            action=None if action is None else action.id,
             deleted_token=self.registrants.follow(observed),
         )
         return instance_row(observed.change, session.offset_ms, known)

@@ -11,6 +11,8 @@ from typing import Final, NamedTuple
 from msgspec import Struct, json
 
 from artemis.api.service.events.model import InstanceEvent, Row
+from artemis.api.service.events.schema import stored_name
+from artemis.dismissals import Dismissal
 
 PROGRESS_NAME: Final = "outage_progress"
 """The row of ``meta`` that says how far the outages follow the log. Version 0.8.0 advances only ``progress``."""
@@ -24,8 +26,9 @@ class Kind(IntEnum):
     """Each kind has its own share of the database, so that jobs and other regions cannot evict local failures."""
 
     FAILURE = 0
+    """Also drains, which ``Notes`` marks: version 0.9.0 would take a further kind for damage."""
     ORDERLY = 1
-    """It began with an orderly unregistration or a drain, and has had no failing, down or lost instance."""
+    """It began with an unregistration without a crash, and has had no failing, down or lost instance."""
     IMPORTED_FAILURE = 2
     IMPORTED_ORDERLY = 3
 
@@ -38,6 +41,20 @@ class Kind(IntEnum):
     @property
     def is_orderly(self) -> bool:
         return self in (Kind.ORDERLY, Kind.IMPORTED_ORDERLY)
+
+
+class Notes(Struct, frozen=True, array_like=True, gc=False):
+    """What only drained and dismissed periods have. It is stored beside them, in the table ``outage_notes``."""
+
+    dismissal: Dismissal | None = None
+    is_drain: bool = False
+    """Whether the period began with a drain, and has had no failing, down or lost instance."""
+    by: str | None = None
+    """With ``reason``: of the pull-out that began the period."""
+    reason: str | None = None
+
+
+NO_NOTES: Final = Notes()
 
 
 class Transition(NamedTuple):
@@ -53,11 +70,19 @@ class Transition(NamedTuple):
     """The ``Row`` of the event that begins the period, as JSON."""
     place: int = 0
     """As in ``Outage``."""
+    notes: Notes = NO_NOTES
+    is_dismissal: bool = False
+    """Whether it only sets the dismissal of the open period to that of ``notes``."""
+
+    @classmethod
+    def of_dismissal(cls, service_id: str, revision: int, dismissal: Dismissal | None) -> Transition:
+        return cls(stored_name(service_id), revision, 0, None, notes=Notes(dismissal), is_dismissal=True)
 
     @property
     def size_bytes(self) -> int:
         """The approximate size of the period that it begins."""
-        return len(self.body.encode()) + 2 * len(self.service) + ROW_OVERHEAD_BYTES
+        notes_bytes = 0 if self.notes == NO_NOTES else len(_encoder.encode(self.notes)) + len(self.service)
+        return len(self.body.encode()) + 2 * len(self.service) + notes_bytes + ROW_OVERHEAD_BYTES
 
 
 class Outage(Struct, frozen=True, array_like=True, gc=False):
@@ -75,11 +100,12 @@ class Outage(Struct, frozen=True, array_like=True, gc=False):
     is_end_unknown: bool
     """Whether the period was open when a gap began. ``until_ms`` is then the end of that gap."""
     event: Row | None
+    notes: Notes
 
     @property
     def service_id(self) -> str:
         """The canonical id."""
-        return self.service.encode("ascii").decode("unicode_escape")
+        return service_id_of(self.service)
 
     @property
     def position(self) -> tuple[int, int, int]:
@@ -92,6 +118,11 @@ class Outage(Struct, frozen=True, array_like=True, gc=False):
         return self.place > 0
 
 
+def service_id_of(name: str) -> str:
+    """The inverse of ``stored_name``."""
+    return name.encode("ascii").decode("unicode_escape")
+
+
 def body_of(row: Row) -> str:
     return _encoder.encode(row).decode()
 
@@ -99,8 +130,3 @@ def body_of(row: Row) -> str:
 def is_loss(event: InstanceEvent) -> bool:
     """Whether an instance expired, was removed by a check, or crashed. A crash is an unregistration with a detail."""
     return event.event in ("expired", "check-removed") or (event.event == "unregistered" and bool(event.detail))
-
-
-def is_orderly_stop(event: InstanceEvent) -> bool:
-    """Whether an instance was drained, or unregistered without having crashed."""
-    return event.event in ("unregistered", "pulled-out") and not is_loss(event)

@@ -43,6 +43,7 @@ class OutageSelection(Struct, frozen=True, kw_only=True):
     is_open_only: bool
     is_latest_only: bool
     """Of each service, only the last of the selected periods."""
+    has_dismissed: bool
     before: tuple[int, ...] | None
     limit: int
 
@@ -65,6 +66,11 @@ def select(connection: Connection, selection: OutageSelection) -> StoredOutages:
     conditions = [kinds, services, _OVERLAPS, "(at, revision, place) < (:at, :revision, :place)"]
     if selection.is_open_only:
         conditions.append("until IS NULL")
+    if not selection.has_dismissed:
+        conditions.append(
+            "NOT EXISTS (SELECT 1 FROM outage_notes WHERE service = found.service AND revision = found.revision"
+            " AND json_extract(notes, '$[0]') IS NOT NULL)"
+        )
     if selection.is_latest_only:
         conditions.append(
             "NOT EXISTS (SELECT 1 FROM outages WHERE service = found.service AND revision > found.revision"
@@ -80,12 +86,12 @@ def select(connection: Connection, selection: OutageSelection) -> StoredOutages:
         f"""
         SELECT group_concat(iif(bytes_before < {RESULT_BYTES_MAX}, line, NULL)), count(*) FROM (
             SELECT sum(bytes) OVER (ORDER BY {_NEWEST_FIRST}) - bytes AS bytes_before, printf(
-                '[%s,%d,%d,%d,%d,%s,%s,%s]', json_quote(service), at, revision, place, kind,
-                coalesce(until, 'null'), iif(is_end_unknown, 'true', 'false'), body
+                '[%s,%d,%d,%d,%d,%s,%s,%s,%s]', json_quote(service), at, revision, place, kind,
+                coalesce(until, 'null'), iif(is_end_unknown, 'true', 'false'), body, coalesce(notes, '[]')
             ) AS line FROM (
                 SELECT service, revision FROM outages AS found {index} WHERE {" AND ".join(conditions)}
                 ORDER BY {_NEWEST_FIRST} LIMIT :limit
-            ) CROSS JOIN outages USING (service, revision)
+            ) CROSS JOIN outages USING (service, revision) LEFT JOIN outage_notes USING (service, revision)
         )
         """,
         arguments,

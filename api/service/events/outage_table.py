@@ -6,16 +6,22 @@ transition that it has ``seen``, and ignores those up to it.
 
 from __future__ import annotations
 
+import sys
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from itertools import chain
+from math import ceil
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec import json
+from msgspec.structs import replace
 
 from artemis.api.service.events.disk import MIB, DiskBudget
 from artemis.api.service.events.model import Mark
-from artemis.api.service.events.outage_model import PROGRESS_NAME, Kind, Transition
+from artemis.api.service.events.outage_model import NO_NOTES, PROGRESS_NAME, Kind, Notes, Transition, service_id_of
 from artemis.api.service.events.progress import Progress
+from artemis.teams.fairness import fair_shares
+from artemis.teams.model import Owners
 
 if TYPE_CHECKING:
     from sqlite3 import Connection
@@ -25,15 +31,16 @@ SHARES = 32
 SHARE_BYTES_MAX = 8 * MIB
 """Also bounds the time of a query, which may have to visit all periods of a kind."""
 NEWEST_PROTECTED = 10
-"""A service loses this many of its newest periods of a kind only once no service has more."""
+"""A service loses this many of its newest periods of a kind only once no service of its team has more."""
 
 _HORIZON = "max(horizon, at + 1, coalesce(until, 0) + 1)"
 """The time from which the list is complete without this period."""
 
 
 class _Period(NamedTuple):
-    """The columns of a period that a transition writes."""
+    """What a transition writes of a period: its notes, and its columns."""
 
+    notes: Notes
     service: str
     revision: int
     kind: Kind
@@ -49,8 +56,11 @@ class _Period(NamedTuple):
 class OutageTable:
     """The outages of one connection."""
 
-    def __init__(self, connection: Connection, budget: DiskBudget, before_transaction: Callable[[], None]) -> None:
-        """``before_transaction`` may change the budget's allowance, or raise an exception."""
+    def __init__(
+        self, connection: Connection, budget: DiskBudget, owners: Owners, before_transaction: Callable[[], None]
+    ) -> None:
+        """``owners``: of services. ``before_transaction`` may change the budget's allowance, or raise an exception."""
+        self._owners = owners
         self._connection = connection
         self._budget = budget
         self._before_transaction = before_transaction
@@ -65,27 +75,38 @@ class OutageTable:
         self._write("INSERT OR REPLACE INTO meta VALUES (?, ?)", (PROGRESS_NAME, _json(progress)))
 
     def apply(self, transitions: Sequence[Transition], clock: int) -> None:
-        """Begin, reclassify and end periods in one transaction. ``transitions`` are in the order of the log."""
+        """Begin, reclassify and end periods. ``transitions`` are in the order of the log."""
         latest = self._latest_periods([each.service for each in transitions])
         changed: dict[tuple[str, int], _Period] = {}
+        notes: dict[tuple[str, int], Notes] = {}
         for transition in transitions:
-            if (period := _after(latest.get(transition.service), transition)) is not None:
+            former = latest.get(transition.service)
+            if (period := _after(former, transition)) is not None:
                 latest[period.service] = changed[period.service, period.revision] = period
+                if period.notes != (former.notes if former and former.revision == period.revision else NO_NOTES):
+                    notes[period.service, period.revision] = period.notes
+        # The notes come first, because a transition is repeated until its period has ``seen`` it.
+        if notes:
+            self._write(
+                f"INSERT OR REPLACE INTO outage_notes VALUES {','.join(['(?,?,?)'] * len(notes))}",
+                [*chain.from_iterable((*key, _json(each)) for key, each in notes.items())],
+            )
         if not changed:
             return
-        values = ",".join([f"({','.join('?' * len(_Period._fields))},{clock})"] * len(changed))
+        columns = _Period._fields[1:]
+        values = ",".join([f"({','.join('?' * len(columns))},{clock})"] * len(changed))
         self._write(
-            f"INSERT INTO outages ({', '.join(_Period._fields)}, clock) VALUES {values} ON CONFLICT (service, revision)"
+            f"INSERT INTO outages ({', '.join(columns)}, clock) VALUES {values} ON CONFLICT (service, revision)"
             " DO UPDATE SET kind = excluded.kind, until = excluded.until, seen = excluded.seen, clock = excluded.clock",
-            [*chain.from_iterable(changed.values())],
+            [*chain.from_iterable(period[1:] for period in changed.values())],
         )
         self.fit()
 
     def _latest_periods(self, services: list[str]) -> dict[str, _Period]:
         ((found,),) = self._rows(
-            "SELECT json_group_array(json_array(service, revision, kind, until, seen))"
-            " FROM json_each(?) CROSS JOIN outages ON service = value"
-            " AND revision = (SELECT max(revision) FROM outages WHERE service = value)",
+            "SELECT json_group_array(json_array(json(coalesce(notes, '[]')), service, revision, kind, until, seen))"
+            " FROM json_each(?) CROSS JOIN outages LEFT JOIN outage_notes USING (service, revision)"
+            " WHERE service = value AND revision = (SELECT max(revision) FROM outages WHERE service = value)",
             (_json(services),),
         )
         return {each.service: each for each in json.decode(found, type=list[_Period])}
@@ -112,42 +133,49 @@ class OutageTable:
         """Delete the periods that ended before both times, and the open ones that began before them."""
         condition = f"at < {before_ms} AND coalesce(until, at) < {before_ms} AND clock < {before_clock}"
         for kind in Kind:
-            while self._delete_oldest(kind, condition, self._rows_max):
-                pass
+            self._delete_oldest(kind, condition, sys.maxsize)
 
     def fit(self) -> bool:
         """Evict periods of the kinds that exceed their share. Returns whether there were any."""
         share_bytes = min(self._budget.allowance.pages_bytes // SHARES, SHARE_BYTES_MAX)
         exceeding = self._rows("SELECT kind FROM outage_kinds WHERE bytes > ?", (share_bytes,))
-        has_evicted = False
-        for (kind,) in exceeding:
-            # Finding the busiest services visits all periods, so each round frees a tenth of the share.
-            target_bytes = share_bytes * 9 // 10
-            has_evicted |= self._evict_from_busiest(kind, self._excess(kind, target_bytes))
-            while self._delete_oldest(kind, "true", min(self._rows_max, self._excess(kind, target_bytes))):
-                has_evicted = True
-        return has_evicted
+        # Finding the busiest services visits all periods, so each round frees a tenth of the share.
+        return sum([self._evict(kind, share_bytes * 9 // 10) for (kind,) in exceeding]) > 0
 
-    def _excess(self, kind: int, target_bytes: int) -> int:
-        """How many periods of average size a kind has above ``target_bytes``, rounded up."""
-        ((periods, size_bytes),) = self._rows("SELECT periods, bytes FROM outage_kinds WHERE kind = ?", (kind,))
-        return int((size_bytes - target_bytes) * periods // size_bytes + 1) if size_bytes > target_bytes else 0
-
-    def _evict_from_busiest(self, kind: int, excess: int) -> bool:
-        """Cut the services with the most periods down to the same number. Returns whether any had to be cut."""
+    def _evict(self, kind: int, target_bytes: int) -> int:
+        """Evict from the teams that have most, open periods last. Returns the number of evicted periods."""
         ((found,),) = self._rows(
-            "SELECT json_group_array(json_array(service, periods)) FROM"
-            " (SELECT service, count(*) AS periods FROM outages WHERE +kind = ? GROUP BY service HAVING periods > ?)",
-            (kind, NEWEST_PROTECTED),
+            "SELECT json_group_array(json_array(service, periods, size)) FROM"
+            " (SELECT service, count(*) AS periods, sum(bytes) AS size FROM outages WHERE +kind = ? GROUP BY service)",
+            (kind,),
         )
-        counts = dict(json.decode(found, type=list[tuple[str, int]]))
-        kept = max(counts.values(), default=0)
-        while kept > NEWEST_PROTECTED and sum(max(0, count - kept) for count in counts.values()) < excess:
+        counts_by_team = defaultdict[str, dict[str, int]](dict)
+        demands = Counter[str]()
+        for service, periods, size_bytes in json.decode(found, type=list[tuple[str, int, int]]):
+            team = self._owners.team_of(service_id_of(service))
+            counts_by_team[team][service] = periods
+            demands[team] += size_bytes
+        total = 0
+        for team, room in fair_shares(demands, target_bytes).items():
+            counts = counts_by_team[team]
+            excess = ceil((demands[team] - room) * sum(counts.values()) / demands[team])  # periods of average size
+            evicted = self._evict_from_busiest(kind, counts, excess)
+            for condition in "until IS NOT NULL", "true":
+                evicted += self._delete_oldest(kind, condition, excess - evicted, list(counts))
+            total += evicted
+        return total
+
+    def _evict_from_busiest(self, kind: int, counts: dict[str, int], excess: int) -> int:
+        """Cut the services with the most periods down to the same number. Returns how many periods they have lost."""
+        busy = {service: count for service, count in counts.items() if count > NEWEST_PROTECTED}
+        kept, evicted = max(busy.values(), default=0), 0
+        while kept > NEWEST_PROTECTED and evicted < excess:
             kept = max(NEWEST_PROTECTED, kept * 15 // 16)
-        for service, count in counts.items():
+            evicted = sum(max(0, count - kept) for count in busy.values())
+        for service, count in busy.items():
             for remaining in range(count - kept, 0, -self._rows_max):
                 self._evict_first(service, kind, min(remaining, self._rows_max))
-        return bool(counts)
+        return evicted
 
     def _evict_first(self, service: str, kind: int, count: int) -> None:
         """Evict a service's first periods. The next one carries their horizon, which so concerns no other service."""
@@ -160,18 +188,28 @@ class OutageTable:
         )
         self._write(f"DELETE FROM outages WHERE service = ?1 AND revision IN (SELECT revision {first})", arguments)
 
-    def _delete_oldest(self, kind: int, condition: str, count: int) -> bool:
-        """Delete up to ``count`` of the oldest periods that meet ``condition``. Returns whether there were any."""
-        oldest = (
-            f"FROM outages INDEXED BY outages_by_time WHERE kind = {kind:d} AND {condition}"
-            f" ORDER BY at, revision, place LIMIT {count}"
-        )
-        ((horizon,),) = self._rows(f"SELECT max(each) FROM (SELECT {_HORIZON} AS each {oldest})", ())
-        if horizon is None:
-            return False
-        self._write("UPDATE outage_kinds SET horizon = max(horizon, ?) WHERE kind = ?", (horizon, kind))
-        self._write(f"DELETE FROM outages WHERE (service, revision) IN (SELECT service, revision {oldest})", ())
-        return True
+    def _delete_oldest(self, kind: int, condition: str, count: int, services: list[str] | None = None) -> int:
+        """Delete up to ``count`` of the oldest periods that meet ``condition``. Returns their number."""
+        arguments = () if services is None else (_json(services),)
+        if services is not None:
+            condition += " AND +service IN (SELECT value FROM json_each(?))"
+        deleted = 0
+        while deleted < count:
+            oldest = (
+                f"FROM outages INDEXED BY outages_by_time WHERE kind = {kind:d} AND {condition}"
+                f" ORDER BY at, revision, place LIMIT {min(self._rows_max, count - deleted)}"
+            )
+            ((horizon, found),) = self._rows(
+                f"SELECT max(each), count(*) FROM (SELECT {_HORIZON} AS each {oldest})", arguments
+            )
+            if not found:
+                break
+            self._write("UPDATE outage_kinds SET horizon = max(horizon, ?) WHERE kind = ?", (horizon, kind))
+            self._write(
+                f"DELETE FROM outages WHERE (service, revision) IN (SELECT service, revision {oldest})", arguments
+            )
+            deleted += found
+        return deleted
 
     @property
     def _rows_max(self) -> int:
@@ -187,17 +225,20 @@ class OutageTable:
 
 def _after(latest: _Period | None, transition: Transition) -> _Period | None:
     """The period that a transition begins or changes. ``latest``: the service's last period before it."""
-    service, revision, at, kind, body, place = transition
+    service, revision, at, kind, body, place, notes, is_dismissal = transition
     if latest is not None and revision <= latest.seen:
         return None
     if latest is None or latest.until is not None:
         if kind is None:
             return None
-        return _Period(service, revision, kind, None, revision, place, at, transition.size_bytes, body)
+        return _Period(notes, service, revision, kind, None, revision, place, at, transition.size_bytes, body)
+    if is_dismissal:  # a repeated one changes nothing
+        dismissal = notes.dismissal and (latest.notes.dismissal or notes.dismissal)
+        return latest._replace(notes=replace(latest.notes, dismissal=dismissal), seen=revision)
     if kind is None:
         return latest._replace(until=at, seen=revision)
-    if latest.kind.is_orderly and not kind.is_orderly:
-        return latest._replace(kind=kind, seen=revision)
+    if (latest.kind.is_orderly or latest.notes.is_drain) and not (kind.is_orderly or notes.is_drain):
+        return latest._replace(notes=replace(latest.notes, is_drain=False), kind=kind, seen=revision)
     return None
 
 

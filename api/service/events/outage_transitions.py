@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from operator import attrgetter
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
+from artemis.api.service.events.causes import Action
 from artemis.api.service.events.conversion import removal_row, time_of
 from artemis.api.service.events.model import InstanceEvent, Mark, Row
-from artemis.api.service.events.outage_model import Kind, Transition, body_of, is_loss, is_orderly_stop
+from artemis.api.service.events.outage_model import Kind, Notes, Transition, body_of, is_loss
 from artemis.api.service.events.retained import Retained
 from artemis.api.service.events.schema import stored_name
-from artemis.api.service.events.serving import ServingCounts, Step, census_of
+from artemis.api.service.events.serving import ServingCounts, Step, faulty_count
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices
 from artemis.catalog.services import ServiceView
 from artemis.catalog.tombstones import Tombstone
-from artemis.model import canonical
+from artemis.dismissals import Dismissal, DismissalObservation
+from artemis.model import Record, canonical
 from artemis.registry import Registry
 
 REMOVED_MS_MAX = 24 * 3_600_000
@@ -23,18 +28,22 @@ tombstones for months, mostly of services that were retired."""
 
 
 class EntryTransitions:
-    """Collects at most one transition for each service that nothing served before or after one log entry."""
+    """Collects the transitions of one log entry: its dismissals, and at most one other for each service."""
 
     def __init__(self, serving: ServingCounts) -> None:
         """``serving`` must have advanced to the end of the entry."""
         self._serving = serving
         self._by_service: dict[str, Transition] = {}
+        self._dismissals: list[Transition] = []
 
     def __iter__(self) -> Iterator[Transition]:
-        return iter(self._by_service.values())
+        return iter(sorted([*self._by_service.values(), *self._dismissals], key=attrgetter("revision")))
 
-    def note(self, step: Step, row: Row) -> None:
-        """Consider a change of such a service, with its event."""
+    def note_dismissal(self, observed: DismissalObservation) -> None:
+        self._dismissals.append(Transition.of_dismissal(observed.service_id, observed.revision, observed.dismissal))
+
+    def note(self, step: Step, row: Row, action: Action | None) -> None:
+        """Consider a change of a service that nothing served before or after the entry, with its event and cause."""
         service_id, event = step.service_id, row.event
         assert isinstance(event, InstanceEvent)
         known = self._by_service.get(service_id)
@@ -44,33 +53,43 @@ class EntryTransitions:
             return
 
         has_faulty = service_id in self._serving.faulty
-        if step.begins_outage:
-            # An earlier change of this entry is known only if it was a failure.
-            is_orderly = is_orderly_stop(event) and not has_faulty and known is None
-        elif is_loss(event) or (has_faulty and step.faulty_delta > 0):
-            is_orderly = False
-        else:
+        if not (step.begins_outage or is_loss(event) or (has_faulty and step.faulty_delta > 0)):
             return
+        # An earlier change of this entry is known only if it was a failure.
+        has_failed = not step.begins_outage or is_loss(event) or has_faulty or known is not None
+        is_orderly = event.event == "unregistered" and not has_failed
         kind = Kind.of(is_imported=step.observed.change.source == "import", is_orderly=is_orderly)
         if known is None or step.begins_outage:
-            self._by_service[service_id] = Transition(stored_name(service_id), row.number, row.at, kind, body_of(row))
+            notes = Notes(is_drain=event.event == "pulled-out" and not has_failed)
+            if action is not None and event.event == "pulled-out":
+                notes = replace(notes, by=action.event.by, reason=action.event.reason)
+            name = stored_name(service_id)
+            self._by_service[service_id] = Transition(name, row.number, row.at, kind, body_of(row), notes=notes)
         else:
-            self._by_service[service_id] = known._replace(kind=kind)
+            self._by_service[service_id] = known._replace(kind=kind, notes=replace(known.notes, is_drain=False))
 
 
 class Services(NamedTuple):
-    """All services at the start of a session. The views are frozen, because the state changes during the import."""
+    """The services at the start of a session. The views are frozen, because the state changes during the import."""
 
-    local: list[ServiceView]
-    imported: list[ServiceView]
+    unserved: list[ServiceView]
+    """Those that have instances, of which none serves."""
+    served: set[str]
+    imported: set[str]
+    dismissals: dict[str, Dismissal]
     oldest_failover_revision: int
     """The state retains all changes of failover instances after this revision."""
 
     @classmethod
     def of(cls, registry: Registry) -> Services:
-        imported_ids = [each for region in registry.imports.by_name for each in registry.service_ids(region)]
-        imported = [view for view in map(registry.frozen_service, imported_ids) if view is not None]
-        return cls(registry.frozen_services(), imported, registry.oldest_revision(("failover",)))
+        imported = [each for region in registry.imports.by_name for each in registry.service_ids(region)]
+        service_ids = [*registry.service_ids(), *imported]
+        served = set(filter(registry.serving_count, service_ids))
+        views = [registry.frozen_service(each) for each in service_ids if each not in served]
+        dismissals = registry.losses.dismissals.by_service.copy()
+        return cls(
+            list(filter(None, views)), served, set(imported), dismissals, registry.oldest_revision(("failover",))
+        )
 
 
 class GapSurvey:
@@ -91,18 +110,20 @@ class GapSurvey:
         self.unchanged: list[str] = []
         """The stored names of the services that provably did not change in the gap, so that their periods go on."""
         self.transitions: list[Transition] = []
-        """They begin the periods of the other unserved services."""
+        """They begin the periods of the other unserved services, and mark those that were dismissed in the gap."""
 
     async def run(self) -> None:
         await self._read_retained()
-        for views, is_imported in (self._services.local, False), (self._services.imported, True):
-            for view in views:
-                if len(view):
-                    await self._survey_registered(view, is_imported=is_imported)
-                await self._slicer.spend()
+        for view in self._services.unserved:
+            await self._survey_registered(view)
         for service_id, tombstone in self._removals.items():  # those of registered services have been taken out
-            self._survey_removed(service_id, tombstone)
+            if service_id not in self._services.served:
+                self._survey_removed(service_id, tombstone)
             await self._slicer.spend()
+        # A period that the survey has begun has its dismissal already, and ignores these.
+        for service_id, dismissal in self._services.dismissals.items():
+            if dismissal.revision > self._before.revision:
+                self.transitions.append(Transition.of_dismissal(service_id, dismissal.revision, dismissal))
 
     async def _read_retained(self) -> None:
         async for tombstones in slices(self._retained.tombstones):
@@ -116,18 +137,18 @@ class GapSurvey:
                 if change.revision > last_revision:
                     last_revision, self._last_change_ms = change.revision, time_of(change, self._retained.offset_ms)
 
-    async def _survey_registered(self, view: ServiceView, *, is_imported: bool) -> None:
+    async def _survey_registered(self, view: ServiceView) -> None:
         service_id = canonical(view.service_id)
         removal = self._removals.pop(service_id, None)
-        census = await census_of(view, self._slicer, stops_if_served=True)
-        if census.serving:
-            return
+        await self._slicer.spend()
         if view.revision <= self._before.revision:
             self.unchanged.append(stored_name(service_id))
             return
         has_lost = removal is not None and removal.revision > self._before.revision and _is_loss(removal)
-        kind = Kind.of(is_imported=is_imported, is_orderly=not census.faulty and not has_lost)
-        self._begin(service_id, kind, None)
+        has_failed = has_lost or bool(await faulty_count(view, self._slicer))
+        is_drain = not has_failed and any(_is_pulled_out(record, view) for record in view)
+        kind = Kind.of(is_imported=service_id in self._services.imported, is_orderly=not (has_failed or is_drain))
+        self._begin(service_id, kind, None, is_drain=is_drain)
 
     def _survey_removed(self, service_id: str, removal: Tombstone) -> None:
         failover_revision = self._failover_revisions.get(service_id, self._services.oldest_failover_revision)
@@ -138,10 +159,15 @@ class GapSurvey:
             kind = Kind.FAILURE if _is_loss(removal) else Kind.ORDERLY
             self._begin(service_id, kind, removal_row(removal) if failover_revision <= removal.revision else None)
 
-    def _begin(self, service_id: str, kind: Kind, row: Row | None) -> None:
-        place = len(self.transitions) + 1
-        transition = Transition(stored_name(service_id), self._after.revision, self._last_change_ms, kind, place=place)
+    def _begin(self, service_id: str, kind: Kind, row: Row | None, *, is_drain: bool = False) -> None:
+        place, notes = len(self.transitions) + 1, Notes(self._services.dismissals.get(service_id), is_drain)
+        name, revision = stored_name(service_id), self._after.revision
+        transition = Transition(name, revision, self._last_change_ms, kind, place=place, notes=notes)
         self.transitions.append(transition if row is None else transition._replace(at=row.at, body=body_of(row)))
+
+
+def _is_pulled_out(record: Record, view: ServiceView) -> bool:
+    return record.lease_id in view.hidden and (record.health is None or record.health.pulled_out)
 
 
 def _is_loss(removal: Tombstone) -> bool:

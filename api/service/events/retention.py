@@ -38,12 +38,14 @@ class _Size(NamedTuple):
 class Retention:
     """Deletes old rows of one connection."""
 
-    def __init__(self, connection: Connection, budget: DiskBudget, before_transaction: Callable[[], None]) -> None:
+    def __init__(
+        self, connection: Connection, budget: DiskBudget, outages: OutageTable, before_transaction: Callable[[], None]
+    ) -> None:
         """``before_transaction`` may change the budget's allowance, or end the eviction with an exception."""
         self._connection = connection
         self._budget = budget
         self._before_transaction = before_transaction
-        self._outages = OutageTable(connection, budget, before_transaction)
+        self._outages = outages
 
     @property
     def _rows_max(self) -> int:

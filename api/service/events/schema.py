@@ -111,6 +111,12 @@ ADDITIONS: Final = {
     "outage_deleted": f"CREATE TRIGGER outage_deleted AFTER DELETE ON outages BEGIN {_UNCOUNT_OUTAGE} END",
     "outage_reclassified": f"""CREATE TRIGGER outage_reclassified AFTER UPDATE OF kind ON outages
         WHEN NEW.kind != OLD.kind BEGIN {_UNCOUNT_OUTAGE} {_COUNT_OUTAGE} END""",
+    "outage_notes": """CREATE TABLE outage_notes (
+        service TEXT, revision INTEGER, notes TEXT, PRIMARY KEY (service, revision)
+    ) WITHOUT ROWID""",
+    "outage_notes_deleted": """CREATE TRIGGER outage_notes_deleted AFTER DELETE ON outages BEGIN
+        DELETE FROM outage_notes WHERE service = OLD.service AND revision = OLD.revision;
+    END""",
 }
 
 INSTANCES_OF: Final = "i"

@@ -1,6 +1,6 @@
 """Follows how many instances of each service serve or are faulty, from the values before and after each change.
 
-A service is counted once, when it first changes. No later entry recounts it. An instance is *faulty* if the routing
+The counts of a service are taken from the state once, when it first changes. An instance is *faulty* if the routing
 table has it as ``failing`` or ``down``, and so neither if it is pulled out nor while its checks are starting. The
 status ``starting`` is no fault either: Eureka's clients register with it at every start.
 """
@@ -51,26 +51,23 @@ def _is_faulty(source: Record | InstanceChange, *, is_hidden: bool) -> bool:
     return health is not None and not health.pulled_out and health.verdict == "failing"
 
 
-class Census(NamedTuple):
-    """The instances of a service."""
-
-    serving: int = 0
-    faulty: int = 0
-
-
-async def census_of(view: ServiceView, slicer: Slicer, *, stops_if_served: bool = False) -> Census:
-    """Count the instances of a frozen view, or only up to the first that serves."""
-    serving = faulty = 0
+async def faulty_count(view: ServiceView, slicer: Slicer) -> int:
+    """The number of faulty instances of a frozen view."""
+    faulty = 0
     for record in view:
         is_hidden = record.lease_id in view.hidden
-        if not is_hidden and is_available(record.instance):
-            serving += 1
-            if stops_if_served:
-                break
-        elif _is_faulty(record, is_hidden=is_hidden):
-            faulty += 1
+        if is_hidden or not is_available(record.instance):
+            faulty += _is_faulty(record, is_hidden=is_hidden)
         await slicer.spend(weight(record))
-    return Census(serving, faulty)
+    return faulty
+
+
+class Uncounted(NamedTuple):
+    """A service at the end of the batch in which it first changes."""
+
+    serving: int
+    view: ServiceView | None
+    """Frozen. None if all its instances serve, so that none is faulty."""
 
 
 class _Counts(Struct, gc=False):
@@ -113,14 +110,13 @@ class ServingCounts(dict[str, int]):
         self.faulty = Counter[str]()
         """By service id, the number of faulty instances, if there are any."""
 
-    async def count(self, views: Mapping[str, ServiceView | None], steps: Sequence[Step]) -> None:
-        """Start to follow services. ``views``: as they are after ``steps``, which are all about them."""
+    async def count(self, services: Mapping[str, Uncounted], steps: Sequence[Step]) -> None:
+        """Start to follow services. They are as after ``steps``, which are all about them."""
         slicer = Slicer()
-        for service_id, view in views.items():
-            census = Census() if view is None else await census_of(view, slicer)
-            self[service_id] = census.serving
-            if census.faulty:
-                self.faulty[service_id] = census.faulty
+        for service_id, (serving, view) in services.items():
+            self[service_id] = serving
+            if view is not None:
+                self._add_faulty(service_id, await faulty_count(view, slicer))
         async for chunk in slices(steps):
             for step in chunk:
                 self[step.service_id] -= step.delta

@@ -14,8 +14,7 @@ from artemis.api.service.events.causes import PendingActions
 from artemis.api.service.events.model import Mark
 from artemis.api.service.events.outage_transitions import Services
 from artemis.api.service.events.retained import Retained
-from artemis.api.service.events.serving import ServingCounts
-from artemis.catalog.services import ServiceView
+from artemis.api.service.events.serving import ServingCounts, Uncounted
 from artemis.keys.model import KeysChanged
 from artemis.observations import InstanceObservation
 from artemis.registry import Registry
@@ -36,8 +35,8 @@ class Batch(NamedTuple):
 
     observations: Sequence[object]
     mark: Mark
-    uncounted: Mapping[str, ServiceView | None]
-    """Frozen views at ``mark`` of the changed services that have not been counted yet."""
+    uncounted: Mapping[str, Uncounted]
+    """The changed services that have not been counted yet."""
     gone: Sequence[str]
     """The changed services that have no instance at ``mark``."""
 
@@ -87,14 +86,15 @@ class Session:
     def take_batch(self) -> Batch:
         """Take all queued observations."""
         self.collect()
-        uncounted: dict[str, ServiceView | None] = {}
+        uncounted: dict[str, Uncounted] = {}
         gone = []
         for service_id in self._changed_services:
             view = self.registry.whole_service(service_id)
             if view is None or not len(view):
                 gone.append(service_id)
             if service_id not in self.serving:
-                uncounted[service_id] = None if view is None else view.frozen()
+                serving = self.registry.serving_count(service_id)
+                uncounted[service_id] = Uncounted(serving, view.frozen() if view and len(view) > serving else None)
         batch = Batch(self._queue, mark_of(self.registry), uncounted, gone)
         self._queue, self._changed_services, self.queued_bytes = [], set(), 0
         return batch

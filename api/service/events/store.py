@@ -29,6 +29,7 @@ from artemis.api.service.events.outage_table import OutageTable
 from artemis.api.service.events.progress import Progress
 from artemis.api.service.events.retention import Retention
 from artemis.api.service.events.schema import EncodedRow, Level, Registrant
+from artemis.teams.model import Owners
 
 if TYPE_CHECKING:
     from sqlite3 import Connection
@@ -42,6 +43,7 @@ MEMORY_BYTES = 64 * MIB
 READ_TIMEOUT_S = 3.0
 BUSY_TIMEOUT_S = 0.1
 """How long the writer waits for another process. It must stay free to give way when the disk fills up."""
+NO_OWNERS = Owners((), "service")
 
 _encoder = json.Encoder()
 
@@ -54,6 +56,8 @@ class Store:
     ) -> None:
         """The arguments are those of ``DiskBudget``."""
         self.budget = DiskBudget(directory, size_bytes, has_log_failed)
+        self.owners = NO_OWNERS
+        """The teams of the services, among which the room for outages is divided."""
         self._files = self.budget.files
         self._connection: Connection | None = None
         self._descriptor: int | None = None
@@ -216,10 +220,10 @@ class Store:
             raise StoreBlocked(f"another process keeps a transaction open in {FILE_NAME}")
 
     def _retention(self) -> Retention:
-        return Retention(self._writer, self.budget, self._before_transaction)
+        return Retention(self._writer, self.budget, self._outages(), self._before_transaction)
 
     def _outages(self) -> OutageTable:
-        return OutageTable(self._writer, self.budget, self._before_transaction)
+        return OutageTable(self._writer, self.budget, self.owners, self._before_transaction)
 
     # Writing. Each call takes at most ``budget.allowance.rows_max`` rows, and can be repeated after ``StoreBlocked``.
 

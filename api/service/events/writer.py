@@ -25,7 +25,7 @@ from artemis.api.service.events.progress import Progress
 from artemis.api.service.events.retained import Retained
 from artemis.api.service.events.schema import EncodedRow, encode_row
 from artemis.api.service.events.session import Batch, Session
-from artemis.api.service.events.store import Store
+from artemis.api.service.events.store import NO_OWNERS, Store
 from artemis.api.service.events.threads import Calls
 from artemis.auth.tokens import Tokens
 from artemis.observations import EntryEnd
@@ -63,6 +63,9 @@ class Writer:
 
     async def write(self, session: Session | None, leaders: LeaderWatch) -> None:
         """Write all that a session has observed, and a change of leader. Raises ``StoreUnusable``."""
+        if session is not None:
+            accounts = session.registry.accounts
+            self._store.owners = NO_OWNERS if accounts is None else accounts.service_owners
         await self._write_backlog()
         if session is not None and session.retained is not None and session.services is not None:
             self._outages = await self._thread.call(self._store.outage_progress)

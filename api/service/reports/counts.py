@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from contextvars import Context
-from itertools import count, islice
+from itertools import count
 from weakref import ref
 
 from msgspec import Struct
@@ -31,8 +31,6 @@ FOLLOW_INTERVAL_S = 1.0
 FOLLOW_PAUSE_S_PER_ROW = 100e-6
 """The background task pauses this long for each row that it has visited. A row takes about 3 µs, so the task needs only
 a few percent of a core, however large and busy the services are."""
-SAMPLED_INSTANCES = 5
-"""How many instances of a changed service are searched for one that serves, before all are counted."""
 
 SERVING_STATES = tuple(state for state in State if state.is_serving)
 NO_INSTANCES = (0,) * len(State)
@@ -73,9 +71,18 @@ class StateCounts(Struct, frozen=True, gc=False):
             return False
         return self.by_state != NO_INSTANCES and not self.of(*SERVING_STATES)
 
+    @property
+    def is_faulty(self) -> bool:
+        return bool(self.of(State.FAILING, State.DOWN))
+
     def describes(self, view: ServiceView) -> bool:
         """Whether these are still the counts of a view whose ``held`` is filled in."""
         return (self.revision, self.held) == view.version
+
+
+def is_dismissed(registry: Registry, counts: StateCounts) -> bool:
+    """Whether a service's outage is no problem. A dismissal does not cover failing or down instances, which page."""
+    return canonical(counts.service_id) in registry.losses.dismissals.by_service and not counts.is_faulty
 
 
 async def count_states(view: ServiceView, sequence: int = 0) -> StateCounts:
@@ -173,8 +180,8 @@ class CountTable:
     async def unserved(self, is_wanted: Callable[[str], bool]) -> AsyncIterator[tuple[str, StateCounts]]:
         """Yield the canonical id and the counts of each wanted service that has instances, of which none serves.
 
-        This is much cheaper than ``refresh``, because a changed service is recounted only if its first instances do
-        not serve. A search that is cancelled keeps its progress for the next one.
+        This is much cheaper than ``refresh``, because it recounts only those services. A search that is cancelled keeps
+        its progress for the next one.
         """
         self.collect()
         slicer = Slicer(MEDIUM_BATCH_SIZE)
@@ -183,20 +190,13 @@ class CountTable:
             if not is_wanted(service_id):
                 continue
             if service_id in self._suspects:
-                if self._is_obviously_served(service_id):
+                if self._node.registry.serving_count(service_id):
                     self._served.add(service_id)
                     continue
                 await slicer.spend(await self._update(service_id))
             counts = self.by_service.get(service_id)
             if counts is not None and counts.is_unserved:
                 yield service_id, counts
-
-    def _is_obviously_served(self, service_id: str) -> bool:
-        view = self._view(service_id)
-        if view is None:
-            return False
-        table = RoutingTable(view)
-        return any(table.state(record, record.instance).is_serving for record in islice(view, SAMPLED_INSTANCES))
 
     async def _update(self, service_id: str) -> int:
         view, known = self._view(service_id), self.by_service.get(service_id)

@@ -408,9 +408,12 @@ class Diagnosis:
         for key, row in self._registry.tombstones.by_key.items():
             if wanted(key, row.ip):
                 detail = crashes.describe(row.crash)
-                findings[key] = removal_finding(
+                found = removal_finding(
                     key, row.because, row.at_ms, row.address, row.actor, row.silent_ms, detail=detail
                 )
+                if detail and row.because != "unregistered":
+                    found = found._replace(text=f"{found.text} Its supervisor then reported that it {detail}.")
+                findings[key] = found
         return list(findings.values())
 
     def _time(self, clock_ms: int) -> str:

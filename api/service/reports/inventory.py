@@ -19,7 +19,7 @@ from artemis.api.service.access.read_limits import readable
 from artemis.api.service.clock import WallClock
 from artemis.api.service.discovery.routing import RoutingTable, State, warns
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.api.service.reports.counts import ServiceCounter, StateCounts
+from artemis.api.service.reports.counts import ServiceCounter, StateCounts, is_dismissed
 from artemis.api.service.reports.sorting import Cursor, Sort, first_rows, health_rank
 from artemis.api.service.slicing import (
     LIGHT_BATCH_SIZE,
@@ -192,6 +192,8 @@ class InventoryService:
             return (service_id,) if query.text in service_id else None
 
         def has_problem(counts: StateCounts) -> bool:
+            if is_dismissed(self._node.registry, counts):
+                return False
             row = _row_of(counts)
             return not row.is_healthy or (query.with_warnings and bool(row.warning))
 

@@ -19,6 +19,7 @@ from artemis.api.service.clock import WallClock
 from artemis.api.service.context import CallContext
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.health import HealthFinding
+from artemis.api.service.reports.outage_list import OutageList
 from artemis.api.service.reports.sorting import Cursor, first_rows
 from artemis.api.service.teams.usage import owner_of
 from artemis.api.service.text import counted, shown
@@ -87,10 +88,11 @@ def service_findings(registry: Registry, now_ms: int, scope: ServiceScope | None
 
 
 class LossService:
-    """Lists and dismisses lost services."""
+    """Lists lost services, and dismisses outages."""
 
-    def __init__(self, node: ReplicatedRegistry, authorizer: Authorizer, clock: WallClock) -> None:
+    def __init__(self, node: ReplicatedRegistry, authorizer: Authorizer, clock: WallClock, outages: OutageList) -> None:
         self._node = node
+        self._outages = outages
         self._authorizer = authorizer
         self._clock = clock
 
@@ -137,14 +139,16 @@ class LossService:
         return [_row(loss, owner_of(registry, loss.key.service_id)) for _, loss in found[:limit]], following
 
     async def dismiss(self, call: CallContext, service_ids: Sequence[str]) -> list[str]:
-        """Dismiss losses and interruptions. Returns the ids of the services that had one. Raises ``ArtemisError``."""
-        command = DismissLosses(tuple(map(canonical, service_ids)))
+        """Dismiss outages. Returns the ids of the services that had one. Raises ``ArtemisError``."""
+        command = DismissLosses(tuple(dict.fromkeys(map(canonical, service_ids))))
         call.describe = lambda: {"services": list(command.service_ids)}
         for service_id in command.service_ids:
             self._authorizer.require_service(call.principal, service_id)
         outcome = await commit(self._node, call, command, Reported, idempotency_key(call.request_id, command))
-        skipped = set(outcome.skipped)
-        return [service_id for position, service_id in enumerate(command.service_ids) if position not in skipped]
+        # Only the history knows the outage of a service that has no instances, and is no longer reported.
+        skipped = [command.service_ids[position] for position in outcome.skipped]
+        listed = await self._outages.dismissed_at(skipped, outcome.revision) if skipped else set()
+        return [each for each in command.service_ids if each in listed or each not in skipped]
 
 
 def _row(loss: ServiceLoss | Interruption, team: str) -> LostService:

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 
 from msgspec.structs import astuple
 
-from artemis.api.service.events.chart import serving_now
 from artemis.api.service.events.matching import HistoryQuery
 from artemis.api.service.events.model import (
     LOG_ROW,
@@ -92,7 +91,7 @@ class OutageReport:
     async def _outage(self, service: str) -> Finding | None:
         """Since when a service has had no serving instance, and what began that. None if one serves."""
         service_id = canonical(service)
-        if await serving_now(self._node, service_id):
+        if self._node.registry.serving_count(service_id):
             return None
         stored = await self._history.stored.outage_start(service_id)
         if stored.problem or stored.found is None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -36,6 +36,7 @@ class OutageQuery(NamedTuple):
     is_open_only: bool = False
     is_latest_only: bool = False
     """Of each service, only the last of the selected periods."""
+    has_dismissed: bool = True
     before: Position | None = None
 
 
@@ -78,6 +79,17 @@ class OutageList:
         gaps = [gap for gap in found.gaps if gap.since_ms <= query.until_ms and gap.until_ms > query.since_ms]
         return OutagePage(outages, older, found.horizon_ms, gaps, problem)
 
+    async def dismissed_at(self, service_ids: Sequence[str], revision: int) -> set[str]:
+        """Those of the services (canonical ids) whose open period was dismissed at this revision."""
+        selection = self._selection(OutageQuery(limit=len(service_ids), is_open_only=True))
+        stored = await self._stored.outages(replace(selection, names=[Names(tuple(service_ids))], kinds=list(Kind)))
+        found = stored.found.outages if stored.found else []
+        return {
+            each.service_id
+            for each in found
+            if each.notes.dismissal is not None and each.notes.dismissal.revision == revision
+        }
+
     def _selection(self, query: OutageQuery) -> OutageSelection:
         is_imported = self._node.registry.reserved.region_of(query.service_id) is not None
         kinds = [Kind.of(is_imported=is_imported, is_orderly=False)]
@@ -91,6 +103,7 @@ class OutageList:
             until_ms=query.until_ms,
             is_open_only=query.is_open_only,
             is_latest_only=query.is_latest_only,
+            has_dismissed=query.has_dismissed,
             before=None if query.before is None else tuple([min(number, INT64_MAX) for number in query.before]),
             limit=query.limit,
         )

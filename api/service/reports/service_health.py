@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.discovery.routing import State
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.api.service.reports.counts import NO_INSTANCES, SERVING_STATES, ServiceCounter, StateCounts
+from artemis.api.service.reports.counts import NO_INSTANCES, SERVING_STATES, ServiceCounter, StateCounts, is_dismissed
 from artemis.api.service.reports.health import HealthFinding
 from artemis.api.service.reports.lost_services import LossService
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE, Slicer, slices
@@ -154,7 +154,7 @@ class ServiceHealthReport:
     async def findings(self, scope: ServiceScope | None) -> list[HealthFinding]:
         """The findings about services in ``scope`` that have instances, of which none serves.
 
-        Lost services are left out, because they have a finding of their own.
+        Lost services are left out, because they have a finding of their own, and so are dismissed ones.
         """
         unserved: list[tuple[str, StateCounts]] = []
         is_complete = True
@@ -166,13 +166,13 @@ class ServiceHealthReport:
             is_complete = False
 
         lost = {loss.key.service_id for loss in self._losses.current()} if unserved else set()
-        # Outages come before services that are only pulled out or starting.
+        # Failures come before services that are only pulled out or starting.
         listed: list[tuple[bool, str, StateCounts]] = []
         total, slicer = 0, Slicer()
         for service_id, counts in unserved:
-            if service_id not in lost:
+            if service_id not in lost and not is_dismissed(self._node.registry, counts):
                 total += 1
-                listed.append((not counts.of(State.FAILING, State.DOWN), service_id, counts))
+                listed.append((not counts.is_faulty, service_id, counts))
             if await slicer.spend():
                 listed = nsmallest(UNAVAILABLE_SERVICES_MAX, listed)
         listed = nsmallest(UNAVAILABLE_SERVICES_MAX, listed)

@@ -65,9 +65,19 @@ def test_a_lost_service_is_shown_by_workers_and_does_not_fail_the_gate(tmp_path)
 
         until(lambda: "job-1" in artemis("lost"))
         artemis("unregister", "Orders", "a")
-        assert artemis("dismiss", "--prefix", "job-") == "dismissed the loss of job-1\n"
+        assert artemis("dismiss", "--prefix", "job-") == "dismissed the outage of job-1\n"
         artemis("dismiss", "my-job-2")
         until(lambda: all("service-lost" not in cluster.text(node, "/metrics", 30) for node in cluster.ids))
+
+        # A drained service has no loss, and one that is also unregistered has nothing but its outage.
+        body = instances_body([instance(name, "a", ttl_ms=600_000) for name in ("old-drained", "old-retired")])
+        httpx.post(cluster.addresses["n1"].url + REGISTER, content=body, headers=headers, timeout=30)
+        for name in "old-drained", "old-retired":
+            artemis("pull-out", name, "a", "--by=ann", "--reason=retired")
+        artemis("unregister", "old-retired", "a")
+        assert artemis("dismiss", "--prefix", "old-").count("dismissed the outage of old-") == 2
+        assert artemis("outages", "--ongoing").count("by ann: retired; dismissed at") == 2
+        until(lambda: all(HEALTHY in cluster.text(node, "/ui/", 30) for node in cluster.ids))
 
 
 @pytest.mark.parametrize(("days", "exit_code", "code"), [(3, 0, "certificate-expiring"), (0, 1, "certificate-expired")])

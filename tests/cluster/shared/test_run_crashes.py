@@ -68,7 +68,7 @@ def test_a_failure_after_a_reload_is_a_crash_until_it_is_dismissed(run, outcome,
     assert (wrapped.wait(), outcome()) == (143, ("exit status 143", True))
     assert "crashed with exit status 143" in artemis("why", service)
     assert "crashed with exit status 143" in artemis("history", service)
-    assert artemis("dismiss", "--prefix", service) == f"dismissed the loss of {service}\n"
+    assert artemis("dismiss", "--prefix", service) == f"dismissed the outage of {service}\n"
     assert outcome() == ("exit status 143", False)
 
 

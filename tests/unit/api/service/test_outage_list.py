@@ -12,10 +12,16 @@ from artemis.api.service.events.outage_model import Kind
 from artemis.auth.scopes import ServiceScope
 from artemis.catalog.commands import Register, Registration, Unregister
 from artemis.commands import Proposal, encode_entry, encode_proposal
+from artemis.losses import DismissLosses
+from artemis.management.model import Target
 from artemis.part import StateLimits
+from artemis.teams.model import Team
+from artemis.teams.part import EditTeams
+from artemis.transactions import Transaction
 from tests.support.linked_node import at
 from tests.support.loopback import EPOCH_MS, LoopbackCluster
 from tests.support.recorded import MIB, RecordingMember
+from tests.support.regions import pull_out
 
 pytestmark = pytest.mark.anyio
 
@@ -128,6 +134,53 @@ async def test_a_flapping_service_evicts_only_its_own_periods(member):
     assert (await member.outage_page()).complete_since_ms == page.complete_since_ms
 
 
+@pytest.mark.parametrize("has_teams", [True, False])
+@pytest.mark.parametrize("names", [1_000, 100])
+async def test_ended_periods_never_evict_an_ongoing_one(member, has_teams, names):
+    if has_teams:
+        apply(member, Transaction((), (EditTeams((Team("batch", ("job-",)), Team("shop", ("shop-",)))),)))
+    outage(member, "shop-ended")
+    register(member, "shop-down", "job-down", status="down")
+    for first in range(0, 1_000, 100):
+        outage(member, *[f"job-{number % names}" for number in range(first, first + 100)])
+        assert await member.sync()
+        assert_within_shares(member)
+    assert {each.service_id for each in await member.outages(is_open_only=True)} == {"shop-down", "job-down"}
+    assert bool(await listed(member, service_id="shop-ended")) == has_teams
+
+
+async def test_a_team_whose_outages_never_end_evicts_only_its_own(member):
+    apply(member, Transaction((), (EditTeams((Team("batch", ("job-",)),)),)))
+    outage(member, "ended")
+    register(member, "down", status="down")
+    for number in range(10):
+        register(member, *[f"job-{number}-{each}" for each in range(100)], status="down")
+        assert await member.sync()
+        assert_within_shares(member)
+    assert (await listed(member))[-2:] == [("down", True), ("ended", False)]
+
+
+@pytest.mark.parametrize("loses_its_disk", [False, True])
+async def test_a_member_that_missed_a_drain_or_a_dismissal_finds_it(member, monkeypatch, loses_its_disk):
+    register(member, "drained", "retired")
+    register(member, "retired", "down", status="down")
+    unregister(member, "retired")
+    await member.sync()
+    with monkeypatch.context() as patch:
+        patch.setattr(recorder, "QUEUE_BYTES_MAX", 0)
+        apply(member, pull_out(Target("instance", "lab", "drained", name="db-1")))
+        apply(member, DismissLosses(("retired",)))
+    if loses_its_disk:
+        member.close()
+        for path in member.directory.iterdir():
+            path.unlink()
+        member.save_snapshot()
+        member.start()
+    found = await member.outages(has_orderly=True, is_open_only=True)
+    notes = {each.service_id: (each.notes.is_drain, each.notes.dismissal is not None) for each in found}
+    assert notes == {"drained": (True, False), "retired": (False, True), "down": (False, False)}
+
+
 async def test_the_periods_shrink_with_the_database(member):
     for number in range(3):
         outage(member, *[f"service-{number}-{each}" for each in range(40)])
@@ -234,12 +287,13 @@ async def test_a_member_without_a_history_says_so(member):
 
 
 async def test_a_service_is_counted_once(member, monkeypatch):
-    counted, census_of = [], serving.census_of
-    monkeypatch.setattr(serving, "census_of", lambda view, *rest: counted.append(view) or census_of(view, *rest))
+    counted, count = [], serving.faulty_count
+    monkeypatch.setattr(serving, "faulty_count", lambda view, *rest: counted.append(view) or count(view, *rest))
+    apply(member, Register((Registration(at("lab", "orders", 2, status="down"), DAY_MS),)))
     for _ in range(5):
         outage(member, "orders")
         await member.sync()
-    assert (len(await member.outages()), len(counted)) == (5, 1)
+    assert (len(await member.outages()), len(counted)) == (6, 1)
 
 
 async def test_a_page_of_large_periods_ends_early_with_a_cursor(member, monkeypatch):
