@@ -8,10 +8,17 @@ which an application may send a complete, already encoded response in one messag
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Coroutine, Sequence
 from typing import Any, Final, cast
 
-from uvicorn._types import ASGIReceiveEvent, ASGISendEvent
+from uvicorn._types import (
+    ASGI3Application,
+    ASGIReceiveCallable,
+    ASGIReceiveEvent,
+    ASGISendCallable,
+    ASGISendEvent,
+    Scope,
+)
 from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, RequestResponseCycle
 
@@ -83,7 +90,19 @@ class RequestCycle(RequestResponseCycle):
     """The body of a request that arrived in one piece, until the application reads it."""
     half_closed = False
     """The client has closed its sending side. It may still read the response, or be gone."""
+    _reported_disconnect = False
     _ends_by_closing = False
+
+    def run_asgi(self, app: ASGI3Application) -> Coroutine[Any, Any, None]:
+        async def run(scope: Scope, receive: ASGIReceiveCallable, send: ASGISendCallable) -> None:
+            await app(scope, receive, send)
+            # An application that was told of a disconnect may drop its response. uvicorn would log that as an error,
+            # because it takes a half-closed connection for an open one.
+            if self._reported_disconnect and not self.response_complete:
+                self.disconnected = True
+                self.transport.close()
+
+        return super().run_asgi(run)
 
     async def receive(self) -> ASGIReceiveEvent:
         if self.whole_body is not None and not self.disconnected:
@@ -92,6 +111,7 @@ class RequestCycle(RequestResponseCycle):
                 self.message_event.clear()
             return {"type": "http.request", "body": body, "more_body": False}
         if self.half_closed and not self.more_body and not self.message_event.is_set():
+            self._reported_disconnect = True
             return {"type": "http.disconnect"}  # the body was read, so the caller is waiting for a disconnect
         return await super().receive()
 

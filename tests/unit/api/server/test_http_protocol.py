@@ -6,6 +6,7 @@ import asyncio
 import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 import trustme
@@ -477,6 +478,26 @@ def test_only_an_overdue_request_whose_client_has_left_is_refused_unread(kind, w
         assert (b"not-applied" in scene.transport.written) == is_refused == (not scene.requests)
         assert bool(scene.resources.pressure.turned_away) == (is_refused and kind == "renewal")
 
+    play(story)
+
+
+@pytest.mark.parametrize("client_leaves", [False, True])
+def test_an_unfinished_stream_is_an_error_only_if_its_client_is_still_there(client_leaves, monkeypatch):
+    async def stream(self, scope, receive, send):
+        await send({"type": "http.response.start", "status": 200})
+        while client_leaves and (await receive())["type"] != "http.disconnect":
+            pass
+
+    async def story(scene):
+        scene.protocol.logger = logger = Mock(level=100)
+        scene.sent(b"GET / HTTP/1.1" + END, PIECE)
+        await until_async(lambda: scene.transport.written)
+        if client_leaves:
+            assert scene.protocol.eof_received()
+        await until_async(lambda: scene.transport.closing)
+        assert logger.error.called != client_leaves
+
+    monkeypatch.setattr(Scene, "_app", stream)
     play(story)
 
 
