@@ -30,16 +30,19 @@ class EventFilter(NamedTuple):
 
     until_ms: int | None = None
     actor: str = ""
-    """The name of a token, or a subject."""
+    """The name of a token, a subject, an author or an IP address."""
     before: Position | None = None
     """The oldest event of the previous page."""
 
-    def matches(self, position: Position, at_ms: int, actor: Actor | None) -> bool:
+    def matches(self, position: Position, at_ms: int, actor: Actor | None, *names: str | None) -> bool:
+        """``names``: what else names the author of the event, which is its ``by`` and its ``address``."""
         if self.before is not None and position >= self.before:
             return False
         if self.until_ms is not None and at_ms > self.until_ms:
             return False
-        return not self.actor or (actor is not None and actor.matches(self.actor))
+        if not self.actor or self.actor in names:
+            return True
+        return actor is not None and (actor.matches(self.actor) or self.actor == actor.token)
 
 
 def format_position(position: Position | None) -> str | UnsetType:

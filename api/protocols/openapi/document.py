@@ -50,7 +50,7 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
     "since": ("The last revision that was seen, or `now`.", {**_TEXT, "example": "0"}),
     "history:since": ("Only events since this time, in milliseconds since 1970-01-01 UTC.", _COUNT),
     "until": ("Only events up to this time, in milliseconds since 1970-01-01 UTC.", _COUNT),
-    "actor": ("Only changes by this token, or by this subject of a JWT.", _TEXT),
+    "actor": ("Only changes by this token, subject of a JWT, author (`by`) or IP address.", _TEXT),
     "before": ("The `older` value of the previous page.", _TEXT),
     "limit": ("Maximum number of results.", {**_COUNT, "minimum": 1, "maximum": ROWS_MAX}),
     "text": ("Case-insensitive substring to search for.", _TEXT),

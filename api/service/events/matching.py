@@ -112,7 +112,8 @@ class Matcher:
         """Whether an event belongs to the query, and the caller may read it."""
         if not row.flags & self.categories or row.flags & self.excluded_flags:
             return False
-        is_in_range = self._query.filter.matches(row.position, row.at, row.event.actor)
+        names = getattr(row.event, "by", None), getattr(row.event, "address", None)  # not every kind has them
+        is_in_range = self._query.filter.matches(row.position, row.at, row.event.actor, *names)
         return is_in_range and self._selects(row.event, row.effects)
 
     def _selects(self, event: Event, effects: int) -> bool:
