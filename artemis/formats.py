@@ -167,3 +167,5 @@ its address (``Nodes.effective``)."""
 OUTAGES: Final = 13
 """Any outage can be dismissed (``dismissals``), but not by the report of a crash. A failover suspends a loss or an
 interruption for as long as it lasts, and no longer prevents or ends an interruption."""
+WALL_TIMES: Final = 13
+"""The state records the pauses of the lease clock, so that past times on it can be reported (``wall_times``)."""

@@ -27,6 +27,7 @@ from artemis.part import Part
 from artemis.regions.failover import Failover
 from artemis.regions.imports import Imports
 from artemis.teams.part import Teams
+from artemis.wall_times import WallTimes
 
 PARTS: tuple[type[Part], ...] = (
     Management,
@@ -53,6 +54,7 @@ PARTS: tuple[type[Part], ...] = (
     Issuers,
     KeyVersions,
     Teams,
+    WallTimes,
 )
 """The order in which ``Part.advance`` is called and snapshot sections are written. Released parts must keep their
 order."""

@@ -66,7 +66,8 @@ class Registry(RegistryState):
         if index <= self.applied_index:
             raise RuntimeError(f"entry {index} came after entry {self.applied_index} was applied")
         self.applied_index = index
-        if entry.clock_ms > self.clock_ms:
+        clock_advances = entry.clock_ms > self.clock_ms
+        if clock_advances:
             self.clock_ms = entry.clock_ms
             self._deduplication.expire(self.clock_ms)
         self.at_ms = entry.at_ms
@@ -78,6 +79,8 @@ class Registry(RegistryState):
             if self.log_format < self.tombstones.since_format <= entry.format and self.revision:
                 self.tombstones.complete_since_ms = entry.at_ms
             self.log_format = entry.format
+        if clock_advances:
+            self.wall_times.on_clock_advanced(self)
         self.revision_before_entry = self.revision
         if self.restored:
             self._rebase()

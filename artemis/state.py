@@ -49,6 +49,7 @@ from artemis.parts import PARTS
 from artemis.regions.failover import Failover
 from artemis.regions.imports import Imports
 from artemis.teams.part import Teams
+from artemis.wall_times import WallTimes
 
 
 class RegistryState(State):
@@ -73,6 +74,7 @@ class RegistryState(State):
         self.losses = self.part(Losses)
         self.interruptions = self.part(Interruptions)
         self.teams = self.part(Teams)
+        self.wall_times = self.part(WallTimes)
         self.overload = self.part(Overload)
         self._catalog = self.part(Catalog)
         self._history = self.part(ChangeHistory)

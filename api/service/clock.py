@@ -8,6 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.changes import Change
+
+
+def time_of(change: Change, offset_ms: int) -> int:
+    """The wall clock time of a change. Entries before log format 4 have only a lease clock time."""
+    return change.at_ms or change.clock_ms + offset_ms
 
 
 class WallClock:
@@ -17,8 +23,18 @@ class WallClock:
         self._node = node
         self.now_ms = now_ms
 
+    @property
+    def knows_pauses(self) -> bool:
+        """Whether the state records the pauses of the lease clock, which it does from log format 13."""
+        return self._node.registry.wall_times.at_ms(0) is not None
+
+    def past_ms(self, clock_ms: int) -> int:
+        """The wall clock time of a past lease clock time, such as that of a renewal. Later pauses do not move it."""
+        at_ms = self._node.registry.wall_times.at_ms(clock_ms)
+        return clock_ms + self.offset_ms() if at_ms is None else at_ms
+
     def offset_ms(self) -> int:
-        """Milliseconds to add to a lease clock time to get a wall clock time.
+        """Milliseconds to add to a present or future lease clock time to get a wall clock time.
 
         The leader stamps each log entry with both clocks. Using the stamps of the last applied entry gives the same
         offset on every node, and keeps it constant until the next entry.

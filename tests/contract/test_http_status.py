@@ -15,6 +15,7 @@ from artemis.api.protocols.artemis.status.lease_report import report
 from artemis.api.protocols.common.deployment import of_config
 from artemis.api.protocols.dialects.java import JAVA
 from artemis.api.protocols.dialects.snake import RUST
+from artemis.api.service.clock import WallClock
 from artemis.api.service.discovery.consistency import LAG_MS_MAX
 from artemis.api.service.layer import ServiceLayer
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE
@@ -256,7 +257,9 @@ def test_many_leases_are_encoded_in_turns_and_what_ends_meanwhile_is_left_out() 
     reports = ServiceLayer(node, HttpSettings(), lambda: 0).reports
 
     async def run() -> tuple[int, int]:
-        listing = asyncio.ensure_future(report(reports.leases((), None, legacy=False), RUST, 0))
+        listing = asyncio.ensure_future(
+            report(reports.leases((), None, legacy=False), RUST, WallClock(node, lambda: 0))
+        )
         await asyncio.sleep(0)
         await node.propose(last, timeout_ms=100)
         turns = 0

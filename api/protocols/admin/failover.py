@@ -134,9 +134,11 @@ class FailoverRoutes:
         return respond(self._deps.node, request, to_fields(found), "linearizable")
 
     def _row(self, service_id: str) -> ServiceFailover:
-        failover, offset_ms = self._deps.layer.failover, self._deps.layer.clock.offset_ms()
+        failover, clock = self._deps.layer.failover, self._deps.layer.clock
         in_use = [
-            UsedRegion(region=each.region, since=each.since_ms + offset_ms, leaving=each.unneeded_since_ms is not None)
+            UsedRegion(
+                region=each.region, since=clock.past_ms(each.since_ms), leaving=each.unneeded_since_ms is not None
+            )
             for each in failover.regions_in_use(service_id)
         ]
         policy = failover.policy_of(service_id)

@@ -109,7 +109,7 @@ class Dialect(Protocol):
         ...
 
     def encode_delta_entry(self, change: Change, epoch_offset_ms: int) -> bytes:
-        """The fragment of one change in a delta. ``epoch_offset_ms`` converts lease clock to wall clock times."""
+        """The fragment of one change in a delta. ``epoch_offset_ms`` dates a change without a wall clock time."""
         ...
 
     def encode_change(self, change: Change, epoch_offset_ms: int) -> bytes:

@@ -11,6 +11,7 @@ import orjson
 from artemis.api.http.cache import ListInstances, ServiceEncoder, framed, list_at_once
 from artemis.api.http.responses import Code
 from artemis.api.protocols.dialects import FAILURE_CODES, DataMap, Dialect, ResponseKind
+from artemis.api.service.clock import time_of
 from artemis.api.service.discovery.routing import RoutingTable
 from artemis.api.service.validation import InstanceRef, InstanceSpec, ItemFailure
 from artemis.changes import Change, encoded_wire_instance
@@ -131,7 +132,7 @@ class Java(Dialect):
 
 def _change_fields(change: Change, epoch_offset_ms: int) -> dict[str, object]:
     instance = orjson.Fragment(_row(encoded_wire_instance(change)))
-    return {"changeTime": change.clock_ms + epoch_offset_ms, "changeType": change.type, "instance": instance}
+    return {"changeTime": time_of(change, epoch_offset_ms), "changeType": change.type, "instance": instance}
 
 
 def _service(service_id: str, rows: bytes | None, routes: Routes | None, listed: ListInstances) -> bytes:

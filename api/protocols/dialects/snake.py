@@ -20,6 +20,7 @@ import orjson
 from artemis.api.http.cache import ListInstances, ServiceEncoder, list_at_once
 from artemis.api.http.responses import Code
 from artemis.api.protocols.dialects import FAILURE_CODES, DataMap, Dialect, ResponseKind
+from artemis.api.service.clock import time_of
 from artemis.api.service.discovery.routing import RoutingTable
 from artemis.api.service.endpoints import PORT_MAX
 from artemis.api.service.text import camel
@@ -186,7 +187,7 @@ class Snake(Dialect):
             {
                 "instance": instance_fields(wire_instance(change), names),
                 names.change_type: change.type,
-                names.change_time: change.clock_ms + epoch_offset_ms,
+                names.change_time: time_of(change, epoch_offset_ms),
             }
         )
 
@@ -196,7 +197,7 @@ class Snake(Dialect):
             {
                 "revision": change.revision,
                 names.change_type: change.type,
-                names.change_time: change.clock_ms + epoch_offset_ms,
+                names.change_time: time_of(change, epoch_offset_ms),
                 "instance": instance_fields(wire_instance(change), names),
                 **({} if change.because is None else {"because": change.because}),
             }

@@ -137,7 +137,7 @@ class CatalogReads:
                 if not is_affected or change.type == "delete":
                     result.append(change)
                 if is_affected:
-                    result.append(RoutesChange(change.revision, change.service_id, change.clock_ms))
+                    result.append(RoutesChange(change.revision, change.service_id, change.clock_ms, at_ms=change.at_ms))
         return result
 
     def changes_since(self, revision: int, sources: Sources) -> Sequence[Change] | Compacted:

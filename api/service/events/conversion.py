@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from artemis.api.service import crashes
 from artemis.api.service.checks.text import verdict_text
+from artemis.api.service.clock import time_of
 from artemis.api.service.discovery.routing import INTERNAL_METADATA
 from artemis.api.service.endpoints import address_of
 from artemis.api.service.events.model import (
@@ -42,7 +43,7 @@ from artemis.api.service.times import iso_time
 from artemis.auth.tokens import ExtendedToken, TokenObservation
 from artemis.catalog.roles import Election
 from artemis.catalog.tombstones import Tombstone
-from artemis.changes import Change, InstanceChange
+from artemis.changes import InstanceChange
 from artemis.coordination.primaries import ElectionObservation
 from artemis.keys.model import RECEIPTS, KeysChanged
 from artemis.model import Instance, InstanceHealth, Record
@@ -87,11 +88,6 @@ class Circumstances(Struct, frozen=True, gc=False):
 
 
 UNKNOWN_CIRCUMSTANCES = Circumstances()
-
-
-def time_of(change: Change, offset_ms: int) -> int:
-    """The wall clock time of a change. Entries before log format 4 have only a lease clock time."""
-    return change.at_ms or change.clock_ms + offset_ms
 
 
 def instance_row(change: InstanceChange, offset_ms: int, known: Circumstances = UNKNOWN_CIRCUMSTANCES) -> Row:

@@ -8,8 +8,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from artemis.api.service.clock import time_of
 from artemis.api.service.events.causes import Action
-from artemis.api.service.events.conversion import removal_row, time_of
+from artemis.api.service.events.conversion import removal_row
 from artemis.api.service.events.model import InstanceEvent, Mark, Row
 from artemis.api.service.events.outage_model import Kind, Notes, Transition, body_of, is_loss
 from artemis.api.service.events.retained import Retained

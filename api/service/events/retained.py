@@ -12,8 +12,9 @@ from itertools import groupby
 from operator import attrgetter
 from typing import NamedTuple, TypeVar
 
+from artemis.api.service.clock import time_of
 from artemis.api.service.events.actions import RouteNames, action_rows, route_names
-from artemis.api.service.events.conversion import instance_row, keys_row, removal_row, time_of
+from artemis.api.service.events.conversion import instance_row, keys_row, removal_row
 from artemis.api.service.events.model import Mark, Row
 from artemis.api.service.events.schema import Registrant
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, LIGHT_BATCH_SIZE, Slicer, slices, weight

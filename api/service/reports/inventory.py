@@ -364,7 +364,7 @@ class InventoryService:
 
     def _state_of(self, record: Record) -> InstanceState | None:
         """None if the lease has expired since ``record`` was read."""
-        registry, offset_ms = self._node.registry, self._clock.offset_ms()
+        registry = self._node.registry
         lease, view = registry.lease(record.lease_id), registry.whole_service(record.place.service_id)
         if view is None or (lease is None and record.imported_from is None):
             return None
@@ -378,8 +378,8 @@ class InventoryService:
             lease_epoch=record.lease_id,
             lease_ttl_ms=lease.ttl_ms if lease else 0,
             lease_left_ms=max(0, lease.renewed_ms + lease.ttl_ms - registry.clock_ms) if lease else 0,
-            registered_at=lease.granted_ms + offset_ms if lease else 0,
-            renewed_at=lease.renewed_ms + offset_ms if lease else 0,
+            registered_at=self._clock.past_ms(lease.granted_ms) if lease else 0,
+            renewed_at=self._clock.past_ms(lease.renewed_ms) if lease else 0,
             permanent=record.permanent,
             health=record.health,
             available=state.is_up,

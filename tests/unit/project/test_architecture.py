@@ -93,7 +93,7 @@ LAYERS = {
         "parts",
         "key_versions",
         "ownership losses",
-        "dismissals interruptions",
+        "dismissals interruptions wall_times",
         "teams",
         "keys",
         "coordination",

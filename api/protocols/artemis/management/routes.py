@@ -130,7 +130,7 @@ class ManagementRoutes:
     async def _services(self, body: JsonObject, catalog: CatalogReads) -> Row:
         first, last = _range(body)
         views = (await self._deps.layer.discovery.services_with_pulled_out(scope=None))[first:last]
-        found = await join_batches(encoded_services(catalog, views, self._deps.layer.clock.offset_ms()))
+        found = await join_batches(encoded_services(catalog, views, self._deps.layer.clock))
         return {"services": EncodedRows(found), "version": self._deps.layer.clock.now_ms()}
 
     async def _service(self, body: JsonObject, catalog: CatalogReads) -> Row:
@@ -145,7 +145,7 @@ class ManagementRoutes:
         view = catalog.whole_service(service_id)
         if view is None:
             return {"groups": groups, "service": orjson.Fragment(JAVA.unknown_service(service_id))}
-        found = await encoded_service(catalog, view, self._deps.layer.clock.offset_ms())
+        found = await encoded_service(catalog, view, self._deps.layer.clock)
         return {"groups": groups, "service": orjson.Fragment(found)}
 
     async def _read(self, request: ApiRequest) -> JsonObject:

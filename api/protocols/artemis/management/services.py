@@ -8,6 +8,7 @@ import msgspec
 
 from artemis.api.http.cache import trimmed, with_members
 from artemis.api.protocols.dialects.java import JAVA
+from artemis.api.service.clock import WallClock
 from artemis.api.service.discovery.catalog import CatalogReads
 from artemis.api.service.discovery.routing import RoutingTable
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices, total_weight
@@ -17,33 +18,33 @@ from artemis.model import Record, encode_instance
 
 
 async def encoded_services(
-    catalog: CatalogReads, views: Iterable[ServiceView], epoch_offset_ms: int
+    catalog: CatalogReads, views: Iterable[ServiceView], clock: WallClock
 ) -> AsyncIterator[list[bytes]]:
     """Encode ``views``, which must be immutable snapshots, one batch per event-loop iteration."""
     found: list[bytes] = []
     slicer = Slicer(HEAVY_BATCH_SIZE)
     for view in views:
-        found.append(await encoded_service(catalog, view, epoch_offset_ms))
+        found.append(await encoded_service(catalog, view, clock))
         if await slicer.spend(total_weight(view.all_records) + 1):
             yield found
             found = []
     yield found
 
 
-async def encoded_service(catalog: CatalogReads, view: ServiceView, epoch_offset_ms: int) -> bytes:
-    """Encode one service. ``epoch_offset_ms`` converts lease clock to wall clock times."""
+async def encoded_service(catalog: CatalogReads, view: ServiceView, clock: WallClock) -> bytes:
+    """Encode one service."""
     routes = await with_members(view.routes, view.records)
     all_records = view.all_records
     service_id, table = view.service_id, RoutingTable(view.frozen())
     parts: list[bytes] = []
     async for chunk in slices(all_records, HEAVY_BATCH_SIZE):
-        records = [_with_lease(record, catalog, table, epoch_offset_ms) for record in chunk]
+        records = [_with_lease(record, catalog, table, clock) for record in chunk]
         parts.append(trimmed(JAVA.service.rows(records, table)))
         hold(len(parts[-1]))
     return await JAVA.encode_whole(service_id, parts, routes)
 
 
-def _with_lease(record: Record, catalog: CatalogReads, table: RoutingTable, epoch_offset_ms: int) -> Record:
+def _with_lease(record: Record, catalog: CatalogReads, table: RoutingTable, clock: WallClock) -> Record:
     """Return a copy of ``record`` with its lease times in the metadata.
 
     The registered status is replaced: ``unhealthy`` if a health check hides the instance from lookups, ``down`` if it
@@ -52,8 +53,8 @@ def _with_lease(record: Record, catalog: CatalogReads, table: RoutingTable, epoc
     lease = catalog.lease(record.lease_id)
     renewed_ms = record.granted_ms if lease is None else lease.renewed_ms
     times = {
-        "creationTime": str(record.granted_ms + epoch_offset_ms),
-        "renewalTime": str(renewed_ms + epoch_offset_ms),
+        "creationTime": str(clock.past_ms(record.granted_ms)),
+        "renewalTime": str(clock.past_ms(renewed_ms)),
         "ttl": str(record.ttl_ms),
     }
     instance = record.instance

@@ -16,6 +16,7 @@ from artemis.api.config.settings import SERVICE_ID_CHARACTERS_MAX
 from artemis.api.http.json_bounds import bounded
 from artemis.api.protocols.dialects.java import JAVA, instance_fields
 from artemis.api.protocols.dialects.lenient_json import JsonDocument, parse
+from artemis.api.service.clock import time_of
 from artemis.api.service.text import is_blank
 from artemis.api.service.validation import InstanceRef, InstanceSpec, ItemFailure
 from artemis.changes import Change, reload_of, wire_instance
@@ -41,7 +42,7 @@ def change_message(change: Change, epoch_offset_ms: int, bytes_max: int) -> byte
     server never sent ``change``.
     """
     service_id = change.service_id
-    change_time_ms = change.clock_ms + epoch_offset_ms
+    change_time_ms = time_of(change, epoch_offset_ms)
     change_type = "new" if change.type == "change" else change.type
     fields = instance_fields(wire_instance(change)) | {"serviceId": service_id}
     text = _message(fields, change_type, change_time_ms, change.revision)

@@ -15,6 +15,7 @@ from starlette.exceptions import HTTPException
 from artemis.api.http.json_bounds import bounded
 from artemis.api.protocols.dialects.lenient_json import JsonDocument, parse
 from artemis.api.protocols.dialects.snake import CAMEL_NAMES, SNAKE_NAMES, instance_fields
+from artemis.api.service.clock import time_of
 from artemis.api.service.text import shown
 from artemis.api.service.times import iso_time
 from artemis.changes import Change, reload_of, wire_instance
@@ -56,7 +57,7 @@ def error(message: str) -> bytes:
 def change_fragment(change: Change, epoch_offset_ms: int) -> bytes:
     """One change as an element of ``service_change``."""
     change_type = "new" if change.type == "change" else change.type
-    return _fragment(wire_instance(change), change_type, change.clock_ms + epoch_offset_ms, change.revision)
+    return _fragment(wire_instance(change), change_type, time_of(change, epoch_offset_ms), change.revision)
 
 
 def reload_fragment(service_id: str, now_ms: int, revision: int) -> bytes:

@@ -1,8 +1,4 @@
-"""Encodes the leases for ``status/leases.json`` (``java-http.md`` 4.5).
-
-The state stores times on the lease clock, a logical clock that pauses while leases cannot be renewed. Times are
-converted with its current offset to the wall clock, so they are shifted by however long it has been paused since.
-"""
+"""Encodes the leases for ``status/leases.json`` (``java-http.md`` 4.5)."""
 
 from __future__ import annotations
 
@@ -15,6 +11,7 @@ import orjson
 
 from artemis.api.protocols.dialects import Dialect
 from artemis.api.protocols.dialects.java import instance_text
+from artemis.api.service.clock import WallClock
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE
 from artemis.api.service.work import hold
 from artemis.leases.table import LeaseTerm
@@ -28,7 +25,7 @@ class LeaseReport(NamedTuple):
 
 
 async def report(
-    leases: AsyncIterator[tuple[str, Instance, LeaseTerm]], dialect: Dialect, epoch_offset_ms: int
+    leases: AsyncIterator[tuple[str, Instance, LeaseTerm]], dialect: Dialect, clock: WallClock
 ) -> LeaseReport:
     """Encode the result of ``ReportService.leases``."""
     pieces: list[bytes] = []
@@ -40,11 +37,11 @@ async def report(
             # Close the previous service's array, if any, and open the array of this service.
             before, open_service = b"%b%b:[" % (b"]," if total else b"", orjson.dumps(service_id)), service_id
         row = {
-            "creationTime": local_time(term.granted_ms + epoch_offset_ms),
+            "creationTime": local_time(clock.past_ms(term.granted_ms)),
             # 0, because the lease has not expired. The Java and Rust servers misspelled the name in this way.
             "evitionTime": local_time(0),
             "instance": instance_text(instance),
-            "renewalTime": local_time(term.renewed_ms + epoch_offset_ms),
+            "renewalTime": local_time(clock.past_ms(term.renewed_ms)),
             "ttl": term.ttl_ms,
         }
         encoded += (before, dialect.encode_fields(row))

@@ -98,8 +98,9 @@ class StatusRoutes:
         async with self._listing:
             reports = self._deps.layer.reports
             status, state = self._deps.node.status(), reports.summary()
-            offset_ms = self._deps.layer.clock.offset_ms()
-            leases = await report(reports.leases(body.service_ids, scope, legacy=legacy), dialect, offset_ms)
+            leases = await report(
+                reports.leases(body.service_ids, scope, legacy=legacy), dialect, self._deps.layer.clock
+            )
             # Rust and Java clients use different names for the list.
             name = "leasesStatus" if dialect.strict else "leases"
             fields = {**safety(state), "leaseCount": leases.total, name: DataMap()}
