@@ -351,11 +351,13 @@ def test_why_tells_instances_that_protection_holds() -> None:
     assert found["text"].startswith("It is listed, but silent since 2023-11-14 ")
 
 
-@pytest.mark.parametrize("query", ["", "instance=a", "ip=1.2.3.4&service=a&instance=b", "ip=1.2.3.4&service=a"])
+@pytest.mark.parametrize(
+    "query", ["", "ip=1.2.3.4&instance=a", "ip=1.2.3.4&service=a&instance=b", "ip=1.2.3.4&service=a"]
+)
 def test_why_needs_an_instance_or_a_machine(query: str) -> None:
     answer = Api(LoopbackCluster()["n1"]).get(f"/api/why?{query}")
     assert answer.status_code == 400
-    assert answer.json()["message"] == "query: must have either service, with or without instance, or ip"
+    assert answer.json()["message"] == "query: must have either service, instance or both, or else ip"
 
 
 def test_the_list_of_services_counts_what_clients_find() -> None:

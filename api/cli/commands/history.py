@@ -44,7 +44,10 @@ UNTIL = click.option(
     help="Only events up to this time (2026-03-02T09:14), or at least this old (2h).",
 )
 ACTOR = click.option(
-    "--actor", metavar="NAME", type=not_blank, help="Only changes by this token, or by this JWT subject."
+    "--actor",
+    metavar="NAME",
+    type=not_blank,
+    help="Only changes by this token, JWT subject, author (--by) or IP address.",
 )
 BEFORE = click.option(
     "--before", metavar="CURSOR", help="Show the next page. Use the cursor that the previous page printed."
@@ -179,7 +182,7 @@ def hint_incomplete(found: Mapping[str, Any], since_ms: int) -> None:
 @click.command(cls=CliCommand, short_help="Explain why an instance is not available.")
 @click.argument("service", default="", shell_complete=service_names)
 @click.argument("instance", default="", shell_complete=instance_names)
-@single_option("--ip", metavar="IP", help="All local instances that are or were at this address.")
+@single_option("--ip", metavar="IP[:PORT]", help="All local instances that are or were at this address.")
 @click.option("--region", metavar="REGION", help="Region of the client that does not find the instance.")
 @click.option("--zone", metavar="ZONE", help="Zone of the client that does not find the instance.")
 def why(service: str, instance: str, **place: str | None) -> None:

@@ -81,7 +81,7 @@ async def machines(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 
 
 async def why(deps: Dependencies, deployment: Deployment, request: DialectRequest) -> ApiResponse:
-    """Explain the state of a ``service``, of one ``instance`` of it, or of the instances at an ``ip``.
+    """Explain the state of a ``service``, of an ``instance`` of it or of any service, or of those at an ``ip``.
 
     ``region`` and ``zone`` are the location of the client whose lookups miss the instance.
     """
@@ -89,16 +89,18 @@ async def why(deps: Dependencies, deployment: Deployment, request: DialectReques
     service, instance, ip = (
         None if is_blank(given.get(name)) else given[name] for name in ("service", "instance", "ip")
     )
-    if bool(service) == bool(ip) or (instance and not service):
-        raise bad_request("query: must have either service, with or without instance, or ip")
+    if bool(service or instance) == bool(ip):
+        raise bad_request("query: must have either service, instance or both, or else ip")
     scope = deps.layer.discovery.read_scope(request.principal, service)
 
     async def query() -> Fields:
         diagnosis = deps.layer.reports.diagnosis(
             given.get("region"), given.get("zone"), scope, dns_resolves_hosts=deployment.dns_resolves_hosts
         )
-        if service is None:
-            findings = await diagnosis.of_machine(given["ip"])
+        if ip is not None:
+            findings = await diagnosis.of_machine(ip)
+        elif service is None:
+            findings = await diagnosis.of_instance_id(given["instance"])
         elif instance is None:
             findings = await diagnosis.of_service(service)
         else:

@@ -384,7 +384,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "explain",
             "Explain why an instance is not listed",
-            "Requires either `ip`, or `service` with an optional `instance`. `region` and `zone` locate "
+            "Requires `service`, `instance` or both, or else `ip`, which may end in a port. `region` and `zone` locate "
             "the client whose lookups miss the instance.",
             response("Reasons", reasons=list[schemas.Reason], truncated=admin.Truncated),
             {

@@ -6,6 +6,7 @@ or a failing check.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple, cast
 
@@ -17,10 +18,10 @@ from artemis.api.service.clock import WallClock
 from artemis.api.service.discovery.omissions import explain_omission
 from artemis.api.service.discovery.routing import EMPTY_TABLE, Router, RoutingTable, State
 from artemis.api.service.discovery.service import has_instances
-from artemis.api.service.endpoints import address_of
+from artemis.api.service.endpoints import address_of, endpoint_of
 from artemis.api.service.history import actor_suffix
 from artemis.api.service.registration.input_warnings import warnings_of
-from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices
 from artemis.api.service.spelling import closest_name
 from artemis.api.service.text import counted, shown
 from artemis.api.service.times import prose_time
@@ -104,7 +105,7 @@ class Diagnosis:
         self._registry = registry
         self._router = router
         self._location = canonical(region_id), canonical(zone_id)
-        self._offset_ms = clock.offset_ms()
+        self._clock = clock
 
     async def of_instance(self, service: str, instance: str) -> list[Finding]:
         """Everything that is known about an instance, in all regions."""
@@ -157,27 +158,68 @@ class Diagnosis:
             return [await self._unknown(service, None), *findings]
         return [count_finding(service, len(records), available), *findings]
 
-    async def of_machine(self, address: str) -> list[Finding]:
-        """Everything that is known about the instances that are or were at an IP address."""
-        ip = canonical_address(address)
-        scope = self._scope
-        findings = await self._of_registered(await self._keys_at(ip)) or [
-            *await self._moved_from(ip),
-            *await self._removals(
-                lambda key, at: canonical_address(at or "") == ip and may_read(scope, key.service_id)
-            ),
-            *self._pending_pull_outs(lambda target: target.kind == "server" and canonical_address(target.name) == ip),
+    async def of_instance_id(self, instance: str) -> list[Finding]:
+        """Everything that is known about the local instances with this id, whatever their service."""
+        instance_id, scope = canonical(instance), self._scope
+        keys: list[InstanceKey] = []
+        slicer = Slicer()
+        for view in await readable(scope, self._registry.frozen_services()):
+            for record in view.all_records:
+                if record.instance_id == instance_id:
+                    keys.append(record.key)
+                await slicer.spend()
+        gone = await self._removals(lambda key, _: key.instance_id == instance_id and may_read(scope, key.service_id))
+        subject = "No instance" if scope is None else "No instance that this token may read"
+        return await self._of_registered(keys) + gone or [
+            self._never_seen(f"{subject} has registered with the id {shown(instance)}")
         ]
+
+    async def of_machine(self, address: str) -> list[Finding]:
+        """Everything that is known about the instances that are or were at an IP address, or at ``IP:port``."""
+        ip, port = _split_port(address)
+        scope = self._scope
+        keys = await self._keys_at(ip, self._registry.record_count if port else FINDINGS_MAX + 1)
+        gone = await self._removals(
+            lambda key, at: canonical_address(at or "") == ip and may_read(scope, key.service_id)
+        )
+        if port:
+            keys = [
+                key
+                async for chunk in slices(keys, HEAVY_BATCH_SIZE)
+                for key in chunk
+                if (record := self._registry.find(key)) and _port_of(record.instance) == port
+            ]
+            # A tombstone has no port. An instance whose changes are no longer retained may have had this one.
+            ports = await self._last_ports({finding.key for finding in gone})
+            gone = [finding for finding in gone if ports.get(finding.key, port) == port]
+        findings = await self._of_registered(keys)
+        if findings:
+            findings += gone
+        else:
+            findings = [
+                *await self._moved_from(ip, port),
+                *gone,
+                *self._pending_pull_outs(lambda at: at.kind == "server" and canonical_address(at.name) == ip),
+            ]
         if any(finding.key for finding in findings):
             return findings
         if scope is not None:
             return [self._never_seen(f"No instance that this token may read has registered with the address {address}")]
         return [self._never_seen(f"No instance has registered with the address {address}"), *findings]
 
-    async def _keys_at(self, ip: str) -> list[InstanceKey]:
+    async def _keys_at(self, ip: str, limit: int) -> list[InstanceKey]:
         if self._scope is None:
-            return self._registry.at_machine(ip, FINDINGS_MAX + 1)
+            return self._registry.at_machine(ip, limit)
         return [key async for key, machine in machines_in(self._registry, self._scope) if machine == ip]
+
+    async def _last_ports(self, keys: set[InstanceKey | None]) -> dict[InstanceKey | None, int]:
+        """The port in the latest retained change of each of these instances."""
+        return {
+            change.key: _port_of(change.instance)
+            async for chunk in slices(self._registry.history(), HEAVY_BATCH_SIZE)
+            for change in chunk
+            if change.type != "reload" and change.key in keys
+        }
 
     async def _unknown(self, service: str, instance: str | None) -> Finding:
         """The finding for a service or instance without any trace. Its name may be misspelled."""
@@ -250,7 +292,7 @@ class Diagnosis:
         instance = record.instance
         listed = "It is registered, " if has_problems else "It is listed, "
         term = self._registry.lease(record.lease_id)
-        renewed = "" if term is None else self._time(term.renewed_ms)
+        renewed = "" if term is None else format_time(self._clock.past_ms(term.renewed_ms))
         if (region := record.imported_from) is not None:
             if self._registry.imports.by_name[region].stale:
                 yield "held", f"{listed}but the link to its region {region} is stale: it may be gone."
@@ -338,7 +380,7 @@ class Diagnosis:
         if operation.name != PULL_OUT:
             text += f" for {operation.name!r}"
         if operation.until_ms is not None:
-            text += f", until {self._time(operation.until_ms)}"
+            text += f", until {format_time(operation.until_ms + self._clock.offset_ms())}"
         return f"{text}: {by.reason}" if by.reason else f"{text}."
 
     async def _latest_moves(self, wanted: set[InstanceKey]) -> dict[InstanceKey, str]:
@@ -367,18 +409,19 @@ class Diagnosis:
                 break
         return moves
 
-    async def _moved_from(self, ip: str) -> list[Finding]:
-        """The instances that were recently at ``ip`` and are now registered at another address."""
+    async def _moved_from(self, ip: str, port: int) -> list[Finding]:
+        """The instances that were recently at ``ip`` and ``port`` (0: any) and now have another address."""
         moved: dict[InstanceKey, None] = {}
         async for chunk in slices(self._registry.history()):
-            moved.update(
-                [(each.key, None) for each in chunk if each.type != "reload" and machine_of(each.instance) == ip]
-            )
+            for each in chunk:
+                if each.type != "reload" and machine_of(each.instance) == ip and port in (0, _port_of(each.instance)):
+                    moved[each.key] = None
         findings: list[Finding] = []
         for key in moved:
             record = self._registry.find(key)
             if record is not None and may_read(self._scope, key.service_id):
-                text = f"It was at {ip}. Since then it has registered at {_address(record.instance)}."
+                former = address_of(ip, port) if port else ip
+                text = f"It was at {former}. Since then it has registered at {_address(record.instance)}."
                 findings.append(Finding("replaced", text, key))
         return findings
 
@@ -399,7 +442,7 @@ class Diagnosis:
                     and change.because is None
                     and wanted(change.key, machine_of(change.instance))
                 ):
-                    ended = self._time(change.clock_ms)
+                    ended = format_time(change.at_ms or self._clock.past_ms(change.clock_ms))
                     if region:
                         text = f"The region {region} stopped exporting it at {ended}; ask that cluster why."
                     else:  # before log format 4 a removal left only its change, without a cause
@@ -408,16 +451,14 @@ class Diagnosis:
         for key, row in self._registry.tombstones.by_key.items():
             if wanted(key, row.ip):
                 detail = crashes.describe(row.crash)
+                renewed_at_ms = self._registry.wall_times.earlier_ms(row.at_ms, row.silent_ms)
                 found = removal_finding(
-                    key, row.because, row.at_ms, row.address, row.actor, row.silent_ms, detail=detail
+                    key, row.because, row.at_ms, row.address, row.actor, renewed_at_ms, detail=detail
                 )
                 if detail and row.because != "unregistered":
                     found = found._replace(text=f"{found.text} Its supervisor then reported that it {detail}.")
                 findings[key] = found
         return list(findings.values())
-
-    def _time(self, clock_ms: int) -> str:
-        return format_time(clock_ms + self._offset_ms)
 
 
 def removal_finding(
@@ -426,18 +467,18 @@ def removal_finding(
     at_ms: int,
     address: str | None,
     actor: Actor | None,
-    silent_ms: int | None = None,
+    renewed_at_ms: int | None = None,
     *,
     detail: str | None = None,
 ) -> Finding:
     """Why an instance is gone.
 
-    ``silent_ms``: the time from its last renewal until then, if it is known. ``detail``: that of the removal's event,
+    ``renewed_at_ms``: the time of its last renewal, if it is known. ``detail``: that of the removal's event,
     which for an unregistration describes a crash.
     """
     ended = format_time(at_ms)
     if cause == "expired":
-        renewal = "" if silent_ms is None else f", because it was last renewed at {format_time(at_ms - silent_ms)}"
+        renewal = "" if renewed_at_ms is None else f", because it was last renewed at {format_time(renewed_at_ms)}"
         text = f"Its lease expired at {ended}{renewal}."
     elif cause == "check-removed":
         text = f"It was removed at {ended}, because a check had been failing for its remove_after_ms."
@@ -476,6 +517,18 @@ async def _workers_of(instance_id: str, records: Sequence[Record]) -> list[Insta
         for record in chunk
         if record.instance_id.startswith(prefix) and configured_id(record.instance, record.imported_from) == instance_id
     ]
+
+
+def _split_port(address: str) -> tuple[str, int]:
+    """The canonical host and the port of ``host``, ``host:port`` or ``[IPv6]:port``. The port is 0 if there is none."""
+    if match := re.fullmatch(r"([^:]+|\[.+\]):([0-9]{0,5})", address):
+        return canonical_address(match[1]), int(match[2] or 0)
+    return canonical_address(address), 0
+
+
+def _port_of(instance: Instance) -> int:
+    endpoint = endpoint_of(instance)
+    return instance.port if endpoint is None else endpoint[2]
 
 
 def _address(instance: Instance) -> str:

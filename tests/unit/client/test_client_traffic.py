@@ -93,7 +93,7 @@ def test_wrong_orders_name_the_field(memory: MemoryRegistry) -> None:
             client.pull_out("orders", **ANN)  # type: ignore[arg-type]
         with pytest.raises(InvalidInput, match="until: must be a time within the next 366 days"):
             client.pull_out(Machine("10.0.0.7"), until=datetime(2020, 1, 1, tzinfo=UTC), **ANN)
-        with pytest.raises(InvalidInput, match="must have either service, with or without instance, or ip"):
+        with pytest.raises(InvalidInput, match="must have either service, instance or both, or else ip"):
             client.why()
 
 
