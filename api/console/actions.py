@@ -21,7 +21,7 @@ from artemis.api.console.forms import (
     if_outdated,
     require_typed_name,
 )
-from artemis.api.console.instance import find_instance, region_names
+from artemis.api.console.instance import find_instance, find_service, region_names
 from artemis.machines import canonical_address
 from artemis.management.model import DEFAULT_GROUP
 from artemis.model import canonical
@@ -77,8 +77,7 @@ async def preview_action(api: ApiClient, action: str, query: Form) -> PageConten
     name = query.get("ip") or query.get("service") or query.get("zone", "")
     if action == "unregister":
         instance = await find_instance(api, query)
-        # Unregistering hides the same instance as a pull-out, so a pull-out's dry run shows if it is the last one.
-        is_last = instance is not None and (await api.dry_run("pull-out", _target(query)))["needs_confirmation"]
+        is_last = instance is not None and await _is_last(api, instance)
         fields |= {"instance": instance, "type_to_confirm": name if is_last else None}
         fields["previewed"] = fingerprint(is_last, instance and [instance.get(each) for each in ("ip", "port", "url")])
         return PageContent(fields, command_line(action, query.get("service", ""), query.get("instance", "")))
@@ -105,6 +104,19 @@ async def preview_action(api: ApiClient, action: str, query: Form) -> PageConten
     if action == "bring-back" and query.get("instance"):
         fields["others"] = await _other_pull_outs(api, query)
     return PageContent(fields, command)
+
+
+async def _is_last(api: ApiClient, instance: Row) -> bool:
+    """Whether ``instance`` is the last of its service that is available or, if none is, the last that clients see.
+
+    A dry run of a pull-out would tell too, but a token that may only register cannot ask for one.
+    """
+    service = await find_service(api, instance["service_id"])
+    if service is None:
+        return False
+    if service["up"]:
+        return bool(instance["available"] and service["up"] == 1)
+    return bool(instance["in_traffic"] and service["in_traffic"] == 1)
 
 
 async def _regions_to_choose(api: ApiClient, query: Form) -> list[str]:

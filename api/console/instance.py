@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 
+import orjson
 from starlette.datastructures import QueryParams
 
-from artemis.api.console.api_client import ApiClient, ConsoleError, Row
+from artemis.api.console.api_client import ROWS_MAX, ApiClient, ConsoleError, Row
 from artemis.api.console.content import PageContent, build_url, command_line
 from artemis.api.console.forms import Form, FormPage, FormResponse, required_field
 from artemis.model import canonical
@@ -65,6 +66,15 @@ async def find_instance(api: ApiClient, query: Form) -> Row | None:
     return next(
         (row for row in found if (canonical(row.get("region_id")), canonical(row["instance_id"])) == wanted), None
     )
+
+
+async def find_service(api: ApiClient, name: str, imported_from: str | None = None) -> Row | None:
+    """Return the instance counts of a service, or None if there is no such service."""
+    # The search for the name also matches other services. Start it at a cursor just before the name, so that those
+    # matches cannot push this service off the first page.
+    before = orjson.dumps([canonical(name)[:-1]]).decode()
+    similar = await api.read("services", text=name, after=before, limit=ROWS_MAX, **{"from": imported_from})
+    return next((row for row in similar["services"] if canonical(row["service_id"]) == canonical(name)), None)
 
 
 def region_names(row: Row, homes: Sequence[str]) -> set[str]:

@@ -27,6 +27,8 @@ class Listing:
     after: str = ""
     service: str = ""
     """The service whose page this is, if any."""
+    period: str = ""
+    """The period of that service's chart, which the links keep."""
 
     @classmethod
     def parse(
@@ -51,8 +53,12 @@ class Listing:
 
     def url(self, after: str = "") -> str:
         """Return the link to this list, at its start or at a cursor."""
-        params = [(name, value) for name, value in (("id", self.service), *self.params, ("after", after)) if value]
+        given = ("id", self.service), ("period", self.period), *self.params, ("after", after)
+        params = [(name, value) for name, value in given if value]
         return f"{self.page}?{urlencode(params)}" if params else self.page
+
+    def with_period(self, period: str) -> Listing:
+        return replace(self, period=period)
 
     def url_with(self, name: str, value: str) -> str:
         """Return the link to the start of this list with one parameter added or replaced. An empty value removes it."""

@@ -23,8 +23,8 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 POLL_SECONDS = 0.5
 STREAMS_AT_FULL_RATE = 20
 """Beyond this number of streams, the poll interval grows in proportion."""
-KEEPALIVE_SECONDS = 15.0
-"""Interval of the comments that keep proxies from closing a stream."""
+KEEPALIVE_SECONDS = 4.0
+"""Interval of the event ``alive``. A page that hears nothing for 10 s takes the node for frozen (``console.js``)."""
 AGE_STEP_MS = 10_000
 """While there is no leader, pages reload at this interval to show how stale the node's data has become."""
 VIEW_PAGES = Operation(name="console", permission="read", read_limit="unaffected", waits=True)
@@ -79,7 +79,7 @@ class ChangeNotifier:
                     yield f"id: {state}\nevent: changed\ndata: {state}\n\n".encode()
                 done, _ = await asyncio.wait((changed,), timeout=KEEPALIVE_SECONDS)
                 if not done:
-                    yield b": alive\n\n"
+                    yield b"event: alive\ndata:\n\n"
         finally:
             self._streams -= 1
 

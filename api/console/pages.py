@@ -5,15 +5,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
 
-import orjson
 from starlette.datastructures import QueryParams
 
-from artemis.api.console.api_client import ROWS_MAX, ApiClient, ConsoleError, Row
+from artemis.api.console.api_client import ApiClient, ConsoleError, Row
 from artemis.api.console.chart import PERIODS, chart_of
 from artemis.api.console.content import EVENT_ROWS, PAGE_ROWS, PageContent, build_url, command_line, target_of
 from artemis.api.console.coordination_pages import keys, locks, primaries
 from artemis.api.console.events import start_of_second
-from artemis.api.console.instance import instance
+from artemis.api.console.instance import find_service, instance
 from artemis.api.console.listing import INSTANCE_FILTERS, Listing
 from artemis.api.console.losses import lost
 from artemis.api.console.outages import outages
@@ -22,6 +21,8 @@ from artemis.api.console.tokens import tokens
 from artemis.health.table import NODES
 from artemis.model import canonical
 
+PAST_CODES = ("expired", "unregistered", "check-removed", "removed")
+"""The codes of ``/api/why`` for an instance that is gone."""
 READERS_SHOWN = 200
 TRAFFIC_ROWS = 50
 """Half of the usual page, because each route rule is a table of its own."""
@@ -50,19 +51,14 @@ async def service(api: ApiClient, query: QueryParams) -> PageContent:
     name = query.get("id", "")
     if not name:
         raise ConsoleError(HTTPStatus.NOT_FOUND, "The address names no service.")
-    # The search for the name also matches other services. Start it at a cursor just before the name, so that those
-    # matches cannot push this service off the first page.
-    before = orjson.dumps([canonical(name)[:-1]]).decode()
     period = query.get("period") or "1h"
-    listing = Listing.parse("service", query, INSTANCE_FILTERS, name)
+    listing = Listing.parse("service", query, INSTANCE_FILTERS, name).with_period(query.get("period", ""))
     # Do not run these calls concurrently: their work would add up in one event-loop iteration.
     found = await listing.read(api, "instances")
     regional = await _regional_fields(api, name)
-    source = {"from": regional["imported"]["name"]} if regional["imported"] else {}
-    similar = await api.read("services", text=name, after=before, limit=ROWS_MAX, **source)
+    row = await find_service(api, name, regional["imported"] and regional["imported"]["name"])
     history = await api.read("history", service=name, limit=EVENT_ROWS, collapse="true")
     availability = await api.read("history/availability", service=name, period=period)
-    row = next((row for row in similar["services"] if canonical(row["service_id"]) == canonical(name)), None)
     loss = await _loss(api, name) if row is None or not row["up"] else None
     fields = {
         "name": name if row is None else row["service_id"],
@@ -110,9 +106,16 @@ async def _regional_fields(api: ApiClient, service_id: str) -> Row:
 
 
 async def find(api: ApiClient, query: QueryParams) -> PageContent:
-    """The instances of all services."""
+    """The instances of all services, and the past ones with the id or address that is searched for."""
     listing = Listing.parse("find", query, INSTANCE_FILTERS)
-    fields = {"found": await listing.read(api, "instances"), "listing": listing}
+    fields: Row = {"found": await listing.read(api, "instances"), "listing": listing}
+    searched = listing.value("text") or listing.value("machine")
+    if searched and not listing.after:
+        # An id may look like an address, so look for both.
+        results = [await api.read("why", instance=searched), await api.read("why", ip=searched)]
+        past = [each for result in results for each in result["reasons"] if each["code"] in PAST_CODES]
+        fields["past"] = list({tuple(each.values()): each for each in past}.values())
+        fields["has_more_past"] = any(result["truncated"] for result in results)
     text = f"{machine}:" if (machine := listing.value("machine")) else listing.value("text")
     command = _list_command(listing, "find" if text else "instances", text)
     return PageContent(fields, command, listing.api_path("instances"))
@@ -129,11 +132,13 @@ async def why(api: ApiClient, query: QueryParams) -> PageContent:
     """The reasons why clients do not see an instance."""
     names = ("service", "instance", "ip", "region", "zone")
     params = {name: text for name in names if (text := query.get(name, "").strip())}
-    if "ip" not in params and "service" not in params:
+    if not params.keys() & {"service", "instance", "ip"}:
         return PageContent({"found": None})
     found = await api.read("why", **params)
     options = (f"--{name}={params[name]}" for name in names[2:] if name in params)
     command = command_line("why", params.get("service", ""), params.get("instance", ""), options=options)
+    if "instance" in params and "service" not in params:
+        command = ""  # the command takes an instance only after its service
     return PageContent({"found": found}, command, build_url("why", **params))
 
 

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from starlette.requests import Request
 
+from artemis.api.console.permissions import Permissions
 from artemis.api.http.auth import credentials_of
 from artemis.api.http.responses import Headers
 from artemis.api.server.header_cache import TOKEN_HEADERS
@@ -34,8 +35,17 @@ class Viewer(NamedTuple):
     """The headers with which the console calls the API for the viewer."""
     principal: Principal | None
     """None if the credentials are invalid."""
+    permissions: Permissions
     has_expired_jwt: bool = False
     """Whether a proxy has forwarded an expired JWT, and nothing else identifies the viewer."""
+
+    def may(self, action: str, name: str | None = None) -> bool:
+        """Whether to offer ``action`` on the service, lock, key or key prefix ``name``.
+
+        Without a name, an operator's action concerns all services, as that on a machine does. Other actions then need
+        only their permission, for any name.
+        """
+        return self.permissions.allow(action, name)
 
     @property
     def tokens(self) -> list[str]:
@@ -68,10 +78,12 @@ def identify_viewer(authorizer: Authorizer, request: Request) -> Viewer:
         return credentials_of({**request.scope, "headers": headers})
 
     def viewer_with(headers: Headers) -> Viewer:
+        credentials = credentials_in(headers)
+        permissions = Permissions(authorizer, credentials)
         try:
-            return Viewer(headers, authorizer.authenticator.authenticate(credentials_in(headers)))
+            return Viewer(headers, authorizer.authenticator.authenticate(credentials), permissions)
         except DENIALS as denial:
-            return Viewer(headers, None, isinstance(denial, JwtExpired))
+            return Viewer(headers, None, permissions, isinstance(denial, JwtExpired))
 
     forwarded = [(name, value) for name, value in request.scope["headers"] if name in TOKEN_HEADERS]
     if COOKIE in request.cookies:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from hashlib import sha256
-from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
 from urllib.parse import urljoin, urlsplit
@@ -423,11 +422,8 @@ def test_the_console_can_be_off() -> None:
     assert console.api.get("/ui/").status_code == console.api.get("/").status_code == 404
 
 
-def test_the_library_in_the_package_is_the_published_one() -> None:
-    file = Path(site.__file__).parent / "static" / "htmx-2.0.11.min.js"
-    assert sha256(file.read_bytes()).hexdigest() == "d6fdc75f204e6bdefa99b69bf1e6d4ac69b8a364f77929f45c13476b4000f717"
-    assert "Zero-Clause BSD" in file.with_name("htmx-2.0.11.LICENSE").read_text(encoding="utf-8")
-    answer = Console().api.get("/ui/static/htmx-2.0.11.min.js?x")
+def test_browsers_may_cache_the_script():
+    answer = Console().api.get("/ui/static/console.js?x")
     assert answer.headers["cache-control"] == "max-age=31536000, immutable"
     assert answer.headers["content-type"].startswith("text/javascript")
 

@@ -1,95 +1,166 @@
 // Keeps the open page up to date: when the node reports a change, the page fetches itself again.
+// While that does not work, the page says that it is out of date.
 "use strict";
 {
-  const page = () => document.getElementById("page");
-  // A refresh must not discard what the user is typing, a click in progress, or a filter that is not yet applied.
-  const BUSY = "input:focus, select:focus, button:focus, a:active, .filters.unsent, .filters.htmx-request";
-  const busy = () => page().querySelector(BUSY);
-  const address = () => location.pathname + location.search;
-  const linksTo = (href) => [...page().querySelectorAll(`a[href="${CSS.escape(href)}"]`)];
-  // After a refresh, wait this many times as long as it took, so that an expensive page cannot occupy the node.
+  const FILTER = "main > form:not([method=post])";
+  const TYPING_MS = 200;
+  // After an update, wait this many times as long as it took, so that an expensive page cannot occupy the node.
   const PAUSE_FACTOR = 4;
   const PAUSE_MS_MAX = 10000;
-  let stream = null;
-  let missed = false;
-  let refreshing = false;
+  // The node sends an event at least every 4 s (live.py). A frozen node keeps the connection open, but sends nothing.
+  const SILENCE_MS = 10000;
+  const UPDATE_TIMEOUT_MS = 30000;
+  // Charts, ages and renewals change without an event. So do the health problems on pages with data-poll.
+  const AGE_MS_MAX = 30000;
+  const POLL_MS = 5000;
+  const RESULT_MS_MIN = 5000;
 
-  const refresh = async () => {
-    missed = refreshing || Boolean(busy());
-    if (missed) return;
-    refreshing = true;
-    const started = performance.now();
-    const requested = address();
-    let focusedHref = null;
-    let focusedIndex = -1;
-    let opened = [];
-    // The user keeps working while the node responds, so what counts is the page just before it is replaced.
-    const beforeSwap = (event) => {
-      if (event.detail.target !== page()) return;
-      if (busy() || address() !== requested) {
-        event.detail.shouldSwap = false;
-        missed = true;
-        return;
-      }
-      opened = [...page().querySelectorAll("details[id][open]")].map((each) => each.id);
-      focusedHref = document.activeElement?.getAttribute("href");
-      if (focusedHref) focusedIndex = linksTo(focusedHref).indexOf(document.activeElement);
-    };
-    document.addEventListener("htmx:beforeSwap", beforeSwap);
-    try {
-      await htmx.ajax("GET", requested, { target: "#page", select: "#page", swap: "outerHTML" });
-      for (const id of opened) document.getElementById(id)?.setAttribute("open", "");
-      if (focusedIndex >= 0) linksTo(focusedHref).at(focusedIndex)?.focus();
-    } finally {
-      document.removeEventListener("htmx:beforeSwap", beforeSwap);
-      const resume = () => {
-        refreshing = false;
-        if (missed) refresh();
-      };
-      setTimeout(resume, Math.min(PAUSE_FACTOR * (performance.now() - started), PAUSE_MS_MAX));
+  const page = () => document.getElementById("page");
+  const firstState = page().dataset.state;
+  const openedAt = Date.now();
+  let latestState = firstState;
+  let stream = null;
+  let heardAt = openedAt;
+  let updatedAt = openedAt;
+  let running = null; // the AbortController of the update that is under way, or of the pause after it
+  let isDue = false;
+  let typing = null;
+
+  // The reason is "silent", "failed", "hidden", or "" while the page is current. The style sheet shows it.
+  const setStale = (reason) => (document.body.dataset.stale = reason);
+
+  const lookalikes = (element) =>
+    [...page().querySelectorAll(element.localName)].filter(
+      (each) => each.getAttribute("href") === element.getAttribute("href"),
+    );
+
+  // Show the data of `fresh`. The filter form is never touched, so it keeps its text, cursor and open menu.
+  const show = (fresh) => {
+    const opened = [...page().querySelectorAll("details[id][open]")].map((each) => each.id);
+    const focused = document.activeElement;
+    const focusedIndex = lookalikes(focused).indexOf(focused);
+    const result = document.getElementById("result");
+    if (result) {
+      result.removeAttribute("role"); // a screen reader has announced it already
+      fresh.querySelector("main").prepend(result);
     }
+    let kept = page().querySelector(FILTER);
+    let twin = fresh.querySelector(FILTER);
+    if (kept && twin) {
+      for (; twin !== fresh; kept = kept.parentNode, twin = twin.parentNode) {
+        while (kept.previousSibling) kept.previousSibling.remove();
+        while (kept.nextSibling) kept.nextSibling.remove();
+        const siblings = [...twin.parentNode.childNodes];
+        kept.before(...siblings.slice(0, siblings.indexOf(twin)));
+        kept.after(...siblings.slice(siblings.indexOf(twin) + 1));
+      }
+      page().toggleAttribute("data-poll", fresh.hasAttribute("data-poll"));
+      page().dataset.state = fresh.dataset.state ?? page().dataset.state;
+    } else {
+      page().replaceWith(fresh);
+    }
+    for (const id of opened) document.getElementById(id)?.setAttribute("open", "");
+    if (!focused.isConnected) lookalikes(focused)[focusedIndex]?.focus({ preventScroll: true });
+  };
+
+  // Fetch the page at once. An earlier update is dropped, because it may be for another filter.
+  const update = async () => {
+    running?.abort();
+    const own = (running = new AbortController());
+    const started = Date.now();
+    isDue = false;
+    try {
+      const signal = AbortSignal.any([own.signal, AbortSignal.timeout(UPDATE_TIMEOUT_MS)]);
+      const response = await fetch(location.href, { signal });
+      // The token has expired: show the login page rather than stale data.
+      if (response.status === 401) return location.reload();
+      const fresh = new DOMParser().parseFromString(await response.text(), "text/html").getElementById("page");
+      const explainsFilter = response.status === 400 && fresh?.querySelector(FILTER);
+      if (!fresh || !(response.ok || explainsFilter)) {
+        setStale("failed");
+      } else if (page().querySelector("a:active, button:active, summary:active")) {
+        isDue = true; // replacing the element would swallow the click
+      } else {
+        show(fresh);
+        // Without the stream, the page would miss the next change.
+        if (stream?.readyState === EventSource.OPEN) setStale("");
+      }
+    } catch {
+      if (!own.signal.aborted) setStale("silent");
+    }
+    updatedAt = Date.now();
+    const pause = Math.min(PAUSE_FACTOR * (updatedAt - started), PAUSE_MS_MAX);
+    setTimeout(() => {
+      if (running !== own) return;
+      running = null;
+      if (isDue) update();
+    }, pause);
+  };
+
+  const refresh = () => (running ? (isDue = true) : update());
+
+  const hear = (event) => {
+    heardAt = Date.now();
+    if (event.type === "changed") latestState = event.data;
+    if (event.type === "changed" || document.body.dataset.stale) refresh();
   };
 
   const listen = () => {
-    if (stream || document.hidden || !page()?.dataset.state) return;
+    stream?.close();
+    stream = null;
+    if (document.hidden) return;
+    heardAt = Date.now();
     stream = new EventSource(`live?state=${page().dataset.state}`);
-    stream.addEventListener("changed", refresh);
+    for (const type of ["open", "alive", "changed"]) stream.addEventListener(type, hear);
     stream.addEventListener("denied", () => location.reload());
-    stream.onopen = () => document.body.classList.remove("lost");
-    stream.onerror = () => {
-      document.body.classList.add("lost");
-      if (stream.readyState === EventSource.CLOSED) {
-        stream = null;
-        setTimeout(reconnect, 3000);
-      }
+    stream.onerror = (event) => {
+      setStale("silent");
+      // The node has refused the stream, perhaps because the token expired while the tab was hidden. EventSource does
+      // not reveal the status, but an update does.
+      if (event.target.readyState === EventSource.CLOSED) refresh();
     };
   };
 
-  // A token that expires while no stream is open, as in a hidden tab, causes no "denied" event. The node then refuses
-  // the next stream, and EventSource does not reveal the status.
-  const reconnect = async () => {
-    const response = await fetch("live").catch(() => null);
-    response?.body?.cancel();
-    if (response?.status === 401) location.reload();
-    else listen();
+  const tick = () => {
+    if (document.hidden) return;
+    const now = Date.now();
+    if (now - heardAt > SILENCE_MS) {
+      setStale("silent");
+      listen(); // the connection may be dead, even if the node is not
+    } else if (!running && now - updatedAt > (page().hasAttribute("data-poll") ? POLL_MS : AGE_MS_MAX)) {
+      if (stream?.readyState === EventSource.OPEN) update();
+    }
+    // Any later change may have undone the result of an action. On a busy cluster, leave time to read it.
+    if (latestState !== firstState && now - openedAt > RESULT_MS_MIN) document.getElementById("result")?.remove();
   };
 
-  document.addEventListener("visibilitychange", () => {
-    if (document.hidden) {
-      stream?.close();
-      stream = null;
-    } else {
-      listen();
-    }
-  });
-  // The token has expired: show the login page rather than stale data.
-  document.addEventListener("htmx:responseError", (event) => event.detail.xhr.status === 401 && location.reload());
-  document.addEventListener("input", (event) => event.target.closest(".filters[hx-get]")?.classList.add("unsent"));
-  document.addEventListener("htmx:beforeRequest", (event) => event.target.classList.remove("unsent"));
-  for (const type of ["focusout", "pointerup", "dragend", "htmx:afterRequest"]) {
-    document.addEventListener(type, () => setTimeout(() => missed && refresh()));
+  const applyFilter = (form) => {
+    const fields = [...new FormData(form)].filter(([, value]) => value);
+    history.replaceState(null, "", `${form.getAttribute("action")}?${new URLSearchParams(fields)}`);
+    update();
+  };
+
+  // A reload, a bookmark or a shared link must not repeat the result of an action.
+  const address = new URL(location.href);
+  if (address.searchParams.has("done")) {
+    address.searchParams.delete("done");
+    history.replaceState(null, "", address);
   }
-  // The ages and errors of links change without an event.
-  setInterval(() => page()?.dataset.poll && !document.hidden && stream?.readyState === EventSource.OPEN && refresh(), 5000);
-  listen();
+
+  if (firstState) {
+    document.addEventListener("input", (event) => {
+      const form = event.target.closest("form[data-instant]");
+      if (!form) return;
+      clearTimeout(typing);
+      typing = setTimeout(applyFilter, TYPING_MS, form);
+    });
+    // Browsers allow few connections to one host, so a hidden tab has no stream.
+    document.addEventListener("visibilitychange", () => {
+      if (!document.body.dataset.stale) setStale("hidden");
+      listen();
+    });
+    setInterval(tick, 1000);
+    if (document.hidden) setStale("hidden");
+    listen();
+  }
 }

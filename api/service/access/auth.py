@@ -14,6 +14,7 @@ import os
 import secrets
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from copy import copy
 from pathlib import Path
 from typing import Final, Literal, cast
 
@@ -85,11 +86,18 @@ class Authorizer:
         """Denials that were logged in this hour, by address."""
         self._lines = 0
         self._log_reset_ms = 0
+        self._logs_denials = True
 
     def use(self, settings: AccessSettings) -> None:
         """Apply new settings."""
         self.mode = settings.mode
         self.authenticator.use(settings)
+
+    def without_log(self) -> Authorizer:
+        """A copy that neither logs nor counts denials, to ask now what a caller could do. Do not keep it."""
+        silent = copy(self)
+        silent._logs_denials = False
+        return silent
 
     def is_current(self, principal: Principal) -> bool:
         """Whether identifying the caller again would certainly have the same result."""
@@ -382,6 +390,8 @@ class Authorizer:
         self, address: str, reason: DenialReason, text: str, principal: Principal | None = None, *, refused: bool
     ) -> None:
         """Count a denial, and log it if it is new. Unauthenticated clients must not be able to fill the disk."""
+        if not self._logs_denials:
+            return
         self.refused[reason] += 1
         now_ms = self.now_ms()
         if now_ms >= self._log_reset_ms:

@@ -48,7 +48,7 @@ ScopeHandler = Callable[[ServiceScope | None, ServiceScope | None], None]
 NARROWED: Final = "the token's limits have changed during this request; repeat it"
 
 
-def _authorize(
+def authorize_operation(
     authorizer: Authorizer, operation: Operation, credentials: ClientCredentials, resource: str
 ) -> Principal | None:
     """Authorize a call. Runs at its start, and again whenever a long-lived call may have lost its permission."""
@@ -129,7 +129,7 @@ class Grant:
     def _decide_again(self) -> None:
         if self._authorizer.now_ms() >= self.renewal_due_ms:
             raise RenewalDue("the JWT has expired")
-        principal = _authorize(self._authorizer, self.operation, self._credentials, self._resource)
+        principal = authorize_operation(self._authorizer, self.operation, self._credentials, self._resource)
         before = self.read_scope
         after = self._authorizer.read_scope(principal)
         if after != before:
@@ -191,7 +191,7 @@ class Guard:
 
         Returns None if the operation is public or access control is off. Raises one of ``DENIALS``.
         """
-        return _authorize(self.authorizer, operation, credentials, resource)
+        return authorize_operation(self.authorizer, operation, credentials, resource)
 
     def has_narrowed(self, operation: Operation, before: Principal, after: Principal | None) -> bool:
         """Whether a response for ``before`` may have a service, key or lock that ``after`` may not read."""

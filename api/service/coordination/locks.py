@@ -118,7 +118,7 @@ class LockService:
     async def _change_claim(self, call: CallContext, command: Release | Detach) -> bool:
         call.describe = lambda: {"lock": command.lock[: limits.NAME_BYTES_MAX], "session": command.session_id}
         limits.check_name("name", command.lock)
-        self._authorize(call.principal, command.lock)
+        _authorize(self._authorizer, call.principal, command.lock)
         if await self._sessions.find(call, command.session_id) is None:
             return False
         return (await commit(self._node, call, command, Coordinated)).took_effect
@@ -128,14 +128,7 @@ class LockService:
         fields: dict[str, object] = {"lock": command.lock[: limits.NAME_BYTES_MAX], "force": command.force}
         call.describe = lambda: fields
         limits.check_name("name", command.lock)
-        self._authorize(call.principal, command.lock)
-        if (service_id := elected_service(command.lock)) is not None:  # that deposes the primary of the service
-            self._authorizer.require_service(call.principal, service_id)
-        denial = self._authorizer.permission_denial(
-            call.principal, "operate", "revoke a lock", service_id, command.lock
-        )
-        if denial is not None:
-            raise PermissionDenied(denial)
+        authorize_revocation(self._authorizer, call.principal, command.lock)
         outcome = await commit(self._node, call, command, Coordinated, idempotency_key(call.request_id, command))
         fields["fencing_tokens"] = outcome.tokens
         return outcome.tokens
@@ -157,12 +150,6 @@ class LockService:
         if command.limit != 1:
             raise InvalidInput("limit", "must be 1, because a service has one primary")
 
-    def _authorize(self, principal: Principal | None, lock: str) -> None:
-        if denial := self._authorizer.prefix_denial(principal, "locks", lock):
-            raise PermissionDenied(denial)
-        if (service_id := elected_service(lock)) is not None:
-            self._authorizer.require_read(principal, service_id)
-
     def _claim(self, command: Acquire) -> LockClaim | None:
         registry = self._node.registry
         if registry.sessions.find(command.session_id) is None:
@@ -174,7 +161,7 @@ class LockService:
     def get(self, principal: Principal | None, name: str) -> LockInfo | None:
         """A lock with all its waiters, or None if it has no claims."""
         limits.check_name("name", name)
-        self._authorize(principal, name)
+        _authorize(self._authorizer, principal, name)
         scope = self._authorizer.read_scope(principal)
         return self._describe(name, WAITERS_MAX, scope) if name in self._node.registry.locks.by_name else None
 
@@ -216,7 +203,7 @@ class LockService:
                 if not is_lock_readable(scope, event.lock):
                     continue
                 is_selected = topic.covers(event.lock) and event.lock.startswith(permitted)
-                if is_selected and wanted.matches((event.revision,), event.at_ms, event.actor):
+                if is_selected and wanted.matches((event.revision,), event.at_ms, event.actor, event.address):
                     if len(found) == limit:
                         return found[::-1], (found[-1].revision,)
                     actor = EventActor.of(event.actor)
@@ -237,3 +224,19 @@ class LockService:
             waiters=readable_claims(scope, waiters),
             waiter_count=len(lock.waiters),
         )
+
+
+def _authorize(authorizer: Authorizer, principal: Principal | None, lock: str) -> None:
+    if denial := authorizer.prefix_denial(principal, "locks", lock):
+        raise PermissionDenied(denial)
+    if (service_id := elected_service(lock)) is not None:
+        authorizer.require_read(principal, service_id)
+
+
+def authorize_revocation(authorizer: Authorizer, principal: Principal | None, lock: str) -> None:
+    """Raise ``PermissionDenied`` unless ``principal`` may revoke ``lock``."""
+    _authorize(authorizer, principal, lock)
+    if (service_id := elected_service(lock)) is not None:  # that deposes the primary of the service
+        authorizer.require_service(principal, service_id)
+    if denial := authorizer.permission_denial(principal, "operate", "revoke a lock", service_id, lock):
+        raise PermissionDenied(denial)

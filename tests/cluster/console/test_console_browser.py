@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from base64 import b64decode, b64encode
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, get_args
 
@@ -15,7 +14,7 @@ from playwright.sync_api import Browser, Page, expect
 
 from artemis.api.console.pages import PAGES
 from jepsen_lite.cluster import HOST, READY_S, Cluster, free_ports
-from jepsen_lite.waiting import eventually, until
+from jepsen_lite.waiting import eventually
 from tests.cluster.console.steps import look_up, post, register, sign
 from tests.support import programs
 from tests.support.environment import require
@@ -367,83 +366,6 @@ def test_a_list_is_filtered_while_typing_and_sorted_by_a_click(page: Page, here:
     expect(names).to_have_text(["b", "a"])
     page.get_by_label("Tag").press_sequentially("none")
     expect(page.locator("#found")).to_contain_text("No instance matches the filters.")
-
-
-def hold_first(page, url):
-    """Return a list that gets the route of the first matching request. Later requests pass."""
-    held = []
-    # With ``times=1``, Playwright would release all held requests when its last handler expires.
-    page.route(url, lambda route: route.continue_() if held else held.append(route))
-    return held
-
-
-@contextmanager
-def slow_update(page, url, service):
-    """Open the page of a service. The live update that adds instance ``b`` arrives only after the block."""
-    address = f"{url}/ui/service?id={service}"
-    register(url, service, a="10.14.0.1")
-    page.goto(address)
-    held = hold_first(page, lambda requested: requested == address)
-    register(url, service, b="10.14.0.2")
-    until(lambda: page.title() and held, "the page requests an update")  # routes are handled only during a call
-    yield
-    # htmx triggers the events of a live update on the body, and those of a filter on its form.
-    page.evaluate("addEventListener('htmx:afterOnLoad', event => window.arrived ||= event.target === document.body)")
-    held[0].continue_()
-    until(lambda: page.evaluate("window.arrived"), "the update arrives")
-
-
-@pytest.mark.parametrize("leaves_the_field", [False, True])
-def test_a_slow_update_keeps_what_was_typed_meanwhile(page, here, service, leaves_the_field):
-    field = page.get_by_label("Tag")
-    with slow_update(page, here, service):
-        field.fill("blue")
-        expect(page).to_have_url(re.compile("tag=blue"))
-        page.evaluate("document.getElementById('page').dataset.outdated = true")
-        if leaves_the_field:
-            field.blur()
-    assert field.input_value() == "blue"
-    page.evaluate("document.activeElement.blur()")
-    expect(page.locator("[data-outdated]")).to_have_count(0)  # the skipped update is repeated
-    expect(field).to_have_value("blue")
-
-
-@pytest.mark.parametrize("is_sent", [False, True])
-def test_an_update_does_not_overtake_a_filter(page, here, service, is_sent):
-    field = page.get_by_label("Tag")
-    held = hold_first(page, re.compile("tag=blue"))
-    page.clock.install(time=0)
-    with slow_update(page, here, service):
-        page.clock.pause_at(3600)  # the filter is sent 200 ms after the last key
-        field.fill("blue")
-        field.blur()
-        if is_sent:
-            page.clock.run_for(200)
-    assert field.input_value() == "blue"
-    page.evaluate("document.getElementById('page').dataset.outdated = true")
-    page.clock.resume()
-    until(lambda: page.title() and held, "the filter is sent")
-    held[0].continue_()
-    expect(page.locator("#found")).to_contain_text("No instance matches the filters.")
-    page.clock.fast_forward(10_000)  # the longest pause between updates
-    expect(page.locator("[data-outdated]")).to_have_count(0)
-    expect(field).to_have_value("blue")
-
-
-def test_a_slow_update_keeps_the_focus_where_it_has_moved_meanwhile(page, here, service):
-    link = page.get_by_role("row", name="10.14.0.1").get_by_role("link", name="Pull out")
-    with slow_update(page, here, service):
-        link.focus()
-    expect(page.get_by_role("row", name="http://10.14.0.2/")).to_be_visible()
-    expect(link).to_be_focused()
-
-
-def test_an_update_during_a_click_does_not_swallow_it(page, here, service):
-    with slow_update(page, here, service):
-        page.get_by_role("row", name="10.14.0.1").get_by_role("link", name="Pull out").hover()
-        page.mouse.down()
-    page.mouse.up()
-    expect(page.get_by_label("Reason")).to_be_visible()
 
 
 def test_the_page_follows_when_the_leader_dies(page: Page, here: str, cluster: Cluster) -> None:

@@ -1,0 +1,95 @@
+"""The console offers the actions that the API would allow, and no others."""
+
+from hashlib import sha256
+
+import pytest
+
+from artemis.api.config.settings import AccessSettings
+from artemis.api.console.actions import ACTIONS
+from artemis.api.console.permissions import OPERATIONS, Permissions
+from artemis.api.console.viewer import COOKIE
+from artemis.api.service.access.auth import Authorizer
+from artemis.api.service.access.principal import ClientCredentials
+from artemis.auth.tokens import PrefixToken, PutPrefixToken
+from tests.support.console import Console
+from tests.support.http import NOW_MS, snake_instance
+from tests.support.loopback import LoopbackCluster
+
+OF_SERVICE = {"pull-out", "bring-back", "unregister", "canary", "enable-primary"}
+
+
+def secured(right, *services, mode="enforce"):
+    console = Console(access=AccessSettings(mode=mode))
+    admin = {"authorization": f"Bearer {console.token('admin')}"}
+    instances = [
+        snake_instance(service, name, region_id="lab", ip="10.0.0.1", status="up")
+        for service in ("orders", "cart")
+        for name in "ab"
+    ]
+    assert console.api.post("/api/registry/register", {"instances": instances}, **admin).status_code == 200
+    order = {"instance": {"service_id": "orders", "instance_id": "b"}, "by": "ann", "reason": "testing"}
+    assert console.api.post("/api/pull-out", order, **admin).status_code == 200
+    console.cookies[COOKIE] = console.token(right, *services)
+    return console
+
+
+def offered(console, page, **query):
+    return {link.partition("?")[0] for link in console.get(page, **query).links()} & ACTIONS.keys()
+
+
+def test_each_action_has_an_operation():
+    assert OPERATIONS.keys() == ACTIONS.keys()
+
+
+@pytest.mark.parametrize(
+    ("token", "of_orders", "of_cart", "of_cluster"),
+    [
+        (["read"], set(), set(), set()),
+        (["register", "orders"], {"unregister"}, set(), set()),
+        (["operate", "orders"], OF_SERVICE, set(), set()),
+        (["operate"], OF_SERVICE, OF_SERVICE - {"bring-back"}, {"pull-out"}),
+        (["admin"], OF_SERVICE, OF_SERVICE - {"bring-back"}, {"pull-out", "lead"}),
+    ],
+)
+def test_pages_offer_what_the_token_may_do(token, of_orders, of_cart, of_cluster):
+    console = secured(*token)
+    assert offered(console, "service", id="orders") == of_orders
+    assert offered(console, "service", id="cart") == of_cart
+    assert offered(console, "instance", service="orders", instance="a") == of_orders - {"bring-back", "enable-primary"}
+    assert offered(console, "traffic") == of_orders & {"bring-back"}
+    assert offered(console, "machines") | offered(console, "members") == of_cluster
+
+
+def test_a_viewer_without_a_token_is_offered_what_leads_to_the_login():
+    assert offered(Console(), "members") == {"lead"}
+
+
+def test_a_mode_that_only_warns_offers_everything_and_logs_nothing(caplog):
+    assert offered(secured("read", mode="warn"), "service", id="orders") == OF_SERVICE
+    assert "refuse" not in caplog.text
+
+
+def test_a_token_for_registrations_unregisters_its_own_instance():
+    console = secured("register", "orders")
+    for name, is_last in (("b", False), ("a", True)):
+        preview = console.get("unregister", service="orders", instance=name, region="lab")
+        assert ("without an available instance" in preview.text) == is_last
+        assert "Unregistered." in console.confirm("unregister", preview, sure="orders").text
+    other = console.get("unregister", service="cart", instance="a", region="lab")
+    assert "may not register" in console.confirm("unregister", other, status=400).text
+
+
+@pytest.mark.anyio
+async def test_keys_and_locks_follow_the_prefixes_of_the_token():
+    node = LoopbackCluster()["n1"]
+    for right in ("read", "operate"):
+        token = PrefixToken(right, sha256(right.encode()).digest(), right, locks=("shop/",), write_keys=("shop/",))
+        await node.propose(PutPrefixToken(token), timeout_ms=1_000)
+    authorizer = Authorizer(node, AccessSettings(mode="enforce"), lambda: NOW_MS)
+    reader, operator = (Permissions(authorizer, ClientCredentials("10.0.0.9", each)) for each in (b"read", b"operate"))
+    assert [reader.allow("edit-key", name) for name in ("shop/a", "cart/a", None)] == [True, False, True]
+    assert [operator.allow("revoke", name) for name in ("shop/a", "cart/a")] == [True, False]
+    assert not reader.allow("revoke", "shop/a")
+    assert [each.allow("dismiss", "orders") for each in (reader, operator)] == [False, True]
+    assert not operator.allow("new-token", None)
+    assert not authorizer.refused
