@@ -148,7 +148,7 @@ INTERRUPTIONS: Final = 12
 """The state records the services whose last serving instance has failed. A dismissal ends that too
 (``interruptions``)."""
 
-# Format 13, written by version 0.10.0, adds ``RenewService``.
+# Format 13, written by version 0.10.0, adds ``RenewService`` and ``RestoreUnchangedKeys``.
 
 BACKUP_MEMBERS: Final = 13
 """A backup names the members of its cluster (``backup``)."""

@@ -122,6 +122,13 @@ class RestoreKeys(Command, frozen=True, tag=183):
         return True
 
 
+class RestoreUnchangedKeys(RestoreKeys, frozen=True, tag=184):
+    """A restore that is also refused with ``conflict`` if a key that it would write has changed since a revision."""
+
+    since_format = 13
+    unchanged_since: int
+
+
 class PurgeKey(Command, frozen=True, tag=182):
     """Erase all values of a key but the current one, from its versions and from the ring of changes.
 
@@ -144,7 +151,7 @@ class KeyVersions(Part):
 
     name = "key-versions"
     since_format = 9
-    commands = (SetKeyVersions, UndoKeys, RestoreKeys, PurgeKey)
+    commands = (SetKeyVersions, UndoKeys, RestoreKeys, RestoreUnchangedKeys, PurgeKey)
 
     def __init__(self, state: State) -> None:
         self._keys = state.part(Keys)
@@ -189,7 +196,8 @@ class KeyVersions(Part):
 
     def restore_of(self, command: RestoreKeys) -> Restore:
         """The plan of a restore, on which the caller must run ``prepare``."""
-        return Restore(self._keys, self.table, command.prefix, command.revision, UNDO_KEYS_MAX)
+        since = command.unchanged_since if isinstance(command, RestoreUnchangedKeys) else None
+        return Restore(self._keys, self.table, command.prefix, command.revision, UNDO_KEYS_MAX, since)
 
     def has_current_value(self, command: PurgeKey) -> bool:
         """Whether a key that a purge covers exists."""

@@ -127,11 +127,20 @@ class Restore(Reversal):
     """Reverts all keys under a prefix to a revision, except the bookkeeping keys of ``artemis bridge``.
 
     Keys that a session owns now, or owned at that revision, are skipped. If a key is skipped for any other reason, or
-    ``gap`` is set, the restore is impossible.
+    ``gap`` is set, the restore is impossible. One such reason is that the key has changed after ``unchanged_since``.
     """
 
-    def __init__(self, keys: Keys, table: VersionTable, prefix: str, revision: int, operations_max: int) -> None:
+    def __init__(
+        self,
+        keys: Keys,
+        table: VersionTable,
+        prefix: str,
+        revision: int,
+        operations_max: int,
+        unchanged_since: int | None = None,
+    ) -> None:
         super().__init__(keys, table, revision)
+        self._previewed = None if unchanged_since is None else PastKeys(keys.by_name, table, unchanged_since)
         self._prefix = prefix
         self._operations_max = operations_max
         self._candidates: list[str] = []
@@ -161,13 +170,19 @@ class Restore(Reversal):
                 target, source = self._target.find(key)
                 if not isinstance(target, str):
                     if not same_content(target, current):
-                        self._add(key, target, source)
+                        self._add(key, "changed" if self._has_changed(key, current) else target, source)
                 elif target != "dropped" or content_gaps.covers(key) or self._may_have_had_value(key):
                     self._add(key, target)
             if self.operation_count > self._operations_max:
                 self.is_too_large = True
                 return
             yield
+
+    def _has_changed(self, key: str, current: KeyEntry | None) -> bool:
+        if self._previewed is None:
+            return False
+        previewed, _ = self._previewed.find(key)
+        return isinstance(previewed, str) or not same_content(previewed, current)
 
     def _select(self) -> Iterator[None]:
         """Find the keys that sessions hold, and all whose content may differ from that at the revision."""

@@ -37,7 +37,14 @@ from artemis.health.commands import (
     TtlResult,
 )
 from artemis.health.definitions import CheckDefinition
-from artemis.key_versions import KeyVersionSettings, PurgeKey, RestoreKeys, SetKeyVersions, UndoKeys
+from artemis.key_versions import (
+    KeyVersionSettings,
+    PurgeKey,
+    RestoreKeys,
+    RestoreUnchangedKeys,
+    SetKeyVersions,
+    UndoKeys,
+)
 from artemis.keys.model import ApplyVerbs, DeleteKey, DeletePrefix, KeyVerb, PutKey, WriteKeys
 from artemis.leases.overload import ReportMissed, ReportOverload
 from artemis.leases.part import SetProtection
@@ -233,6 +240,7 @@ def keys(name, registry):
     yield together(WriteKeys((DeleteKey(f"{prefix}b"),)))
     yield RestoreKeys(prefix, first)
     second = (yield together(WriteKeys((PutKey(f"{prefix}a", b"2"),)))).revision
+    yield RestoreUnchangedKeys(prefix, second, second)
     yield UndoKeys(second, prefix)
     yield PurgeKey(f"{prefix}a")
     yield together(WriteKeys((DeletePrefix(prefix),)))

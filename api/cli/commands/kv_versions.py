@@ -130,9 +130,17 @@ def _parse_target(text: str) -> dict[str, int]:
     type=_parse_target,
     help="A revision, a time (2026-03-02T09:14, in UTC unless it has an offset), or how long ago (2h).",
 )
+@click.option(
+    "--unchanged-since",
+    metavar="REVISION",
+    type=click.IntRange(0),
+    help="Fail rather than revert a change that came after this revision, which a dry run names.",
+)
 @click.option("--dry-run", is_flag=True, help="Show what would change.")
 @REQUEST_ID
-def restore(prefix: str, to: Mapping[str, int], dry_run: bool, request_id: str | None) -> None:
+def restore(
+    prefix: str, to: Mapping[str, int], unchanged_since: int | None, dry_run: bool, request_id: str | None
+) -> None:
     """Restore the keys that begin with PREFIX to an earlier state, and delete those that were created since.
 
     This is one write, which can be undone. Nothing changes if a required earlier value is not retained. Keys that
@@ -142,6 +150,8 @@ def restore(prefix: str, to: Mapping[str, int], dry_run: bool, request_id: str |
     """
     if not prefix:  # an unset shell variable must not revert everything
         raise CommandError("the prefix must not be empty", EXIT_USAGE)
+    if unchanged_since is not None:
+        to = {**to, "unchanged_since": unchanged_since}
     if dry_run:
         need_leader()
         result = read("keys/preview-restore", prefix=prefix, **to)
@@ -167,6 +177,9 @@ def restore(prefix: str, to: Mapping[str, int], dry_run: bool, request_id: str |
         warn(f"Skipped {counted(result['skipped'], 'key')} that a session holds or held then: {names}")
     if has_changes:
         _hint_undo_of_restore(result, dry_run)
+    if has_changes and dry_run and not options().json:
+        pinned = [("to", result["to_revision"]), ("unchanged-since", result["revision"])]
+        hint(f"To restore this and revert no later change: {command_line('kv restore', [prefix], pinned)}")
 
 
 def _hint_writers(preview: Mapping[str, Any]) -> None:

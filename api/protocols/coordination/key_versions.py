@@ -48,7 +48,7 @@ class KeyVersionRoutes:
 
     async def preview_restore(self, request: ApiRequest) -> ApiResponse:
         read, query = await self._codec.read(request, schemas.KeyRestore)
-        wanted = RestoreRequest(query.prefix, query.revision, query.at)
+        wanted = RestoreRequest(query.prefix, query.revision, query.at, query.unchanged_since)
         preview = await self._reversals.preview_restore(request.principal, request.address, wanted)
         body = schemas.KeyRestorePreview(
             **asdict(restore_outcome(preview.plan, read.revision)),
@@ -62,7 +62,7 @@ class KeyVersionRoutes:
 
     async def restore(self, request: ApiRequest) -> ApiResponse:
         call, body = await self._codec.write(request, schemas.KeyRestore)
-        wanted = RestoreRequest(body.prefix, body.revision, body.at)
+        wanted = RestoreRequest(body.prefix, body.revision, body.at, body.unchanged_since)
         done, undoable, kept = await self._reversals.restore(call, wanted)
         response = schemas.KeyRestoreResponse(**asdict(done), undoable=undoable, same_second=kept or UNSET)
         return self._codec.respond(response)

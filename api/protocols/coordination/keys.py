@@ -61,15 +61,15 @@ class KeyRoutes:
 
     async def page(self, request: ApiRequest) -> ApiResponse:
         read, query = await self._codec.read(request, schemas.KeysQuery)
-        page = self._keys.page(
-            request.principal,
-            query.prefix,
-            query.after,
-            query.limit,
-            values=query.values,
-            separator=query.separator,
-            partial=query.partial,
-        )
+        selection = request.principal, query.prefix, query.after, query.limit
+        if not (query.locked or query.session):
+            page = self._keys.page(*selection, values=query.values, separator=query.separator, partial=query.partial)
+        elif query.separator:
+            raise bad_request("separator: cannot be combined with locked or session")
+        else:
+            page = await self._keys.session_page(
+                *selection, values=query.values, partial=query.partial, locked=query.locked, session_id=query.session
+            )
         body = schemas.KeysResponse(
             read.revision, page.entries, page.prefixes, page.next is not None, page.next, page.limited_to or UNSET
         )

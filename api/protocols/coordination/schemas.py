@@ -290,6 +290,8 @@ class KeysQuery(Request, frozen=True):
         ),
     ] = ""
     partial: Partial = False
+    locked: Annotated[bool, Meta(description="Only the keys that a session holds as Consul locks.")] = False
+    session: Annotated[str, Meta(description="Only the keys that this session owns or holds.")] = ""
 
 
 class KeyWatchQuery(Request, frozen=True):
@@ -331,6 +333,13 @@ class KeyRestore(Request, frozen=True):
     prefix: Annotated[str, Meta(description="Restore the keys that start with this text.")]
     revision: Annotated[Count, Meta(description="Any past revision of the cluster.")] | None = None
     at: Annotated[Count, Meta(description="A past time, in milliseconds since 1970-01-01 UTC.")] | None = None
+    unchanged_since: (
+        Annotated[
+            Count,
+            Meta(description="The `revision` of a preview. Fail with HTTP 409 rather than revert a later change."),
+        ]
+        | None
+    ) = None
 
 
 class KeyPurge(Request, frozen=True):

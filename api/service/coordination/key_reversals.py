@@ -24,7 +24,7 @@ from artemis.api.service.writes.commit import commit
 from artemis.api.service.writes.refusals import error_for
 from artemis.api.service.writes.retries import idempotency_key
 from artemis.errors import InvalidInput
-from artemis.key_versions import UNDO_KEYS_MAX, RestoreKeys, UndoKeys
+from artemis.key_versions import UNDO_KEYS_MAX, RestoreKeys, RestoreUnchangedKeys, UndoKeys
 from artemis.keys.gaps import BEGINNING
 from artemis.keys.model import DeleteKey, DeletePrefix, PutKey
 from artemis.keys.reversals import RESTORE_VISITS_MAX, Restore, Reversal, Undo
@@ -41,6 +41,8 @@ class RestoreRequest(NamedTuple):
     prefix: str
     revision: int | None
     at_ms: int | None
+    unchanged_since: int | None = None
+    """The revision of a preview. The restore is refused if it would overwrite a later change."""
 
 
 class RestorePreview(NamedTuple):
@@ -192,7 +194,9 @@ class KeyReversalService:
         described: dict[str, object] = {"prefixes": [request.prefix[: limits.NAME_BYTES_MAX]]}
         call.describe = lambda: described
         self._keys.check_operation(call.principal, DeletePrefix(request.prefix))
-        key = idempotency_key(call.request_id, ("restore-keys", *request))
+        # Without a condition, the fingerprint is the one that version 0.9.0 stores.
+        fields = request[:3] if request.unchanged_since is None else request
+        key = idempotency_key(call.request_id, ("restore-keys", *fields))
         command = RestoreKeys(request.prefix, 0)
         async with self._versions.exclusively(call):
             await read_barrier(node, call.deadline)
@@ -204,6 +208,9 @@ class KeyReversalService:
                 described["to_revision"] = command.revision
                 # Planned here first, so that an impossible restore costs the other members nothing.
                 described |= _audit_fields(await self._plan_restore(call.principal, call.address, command))
+                if node.registry.log_format < command.since_format:
+                    # An unfinished upgrade must not block a restore, so the plan above is the only check until then.
+                    command = RestoreKeys(command.prefix, command.revision)
                 outcome = await commit(node, call, command, (KeysRestored, Refused), key)
         if isinstance(outcome, KeysRestored):
             has_changes = outcome.restored or outcome.deleted
@@ -222,11 +229,16 @@ class KeyReversalService:
             raise NotRetained(f"{shown(request.prefix)} cannot be restored: {self._versions.retention()}")
         if request.revision is not None:
             self._versions.require_reached(request.revision)
-            return RestoreKeys(request.prefix, request.revision)
-        assert request.at_ms is not None
-        if request.at_ms > (now_ms := self._clock.now_ms()) + FUTURE_MS_MAX:
-            raise InvalidInput("at", f"is in the future: it is now {iso_time(now_ms)}")
-        return RestoreKeys(request.prefix, await revision_at(registry, request.prefix, request.at_ms))
+            revision = request.revision
+        else:
+            assert request.at_ms is not None
+            if request.at_ms > (now_ms := self._clock.now_ms()) + FUTURE_MS_MAX:
+                raise InvalidInput("at", f"is in the future: it is now {iso_time(now_ms)}")
+            revision = await revision_at(registry, request.prefix, request.at_ms)
+        if request.unchanged_since is None:
+            return RestoreKeys(request.prefix, revision)
+        self._versions.require_reached(request.unchanged_since, "unchanged_since")
+        return RestoreUnchangedKeys(request.prefix, revision, request.unchanged_since)
 
     async def _plan_restore(self, principal: Principal | None, address: str | None, command: RestoreKeys) -> Restore:
         """Plan a restore. Raises the error with which the applied state would refuse the command."""
@@ -242,6 +254,12 @@ class KeyReversalService:
         if plan.is_too_large:
             rule = f"a restore may change {UNDO_KEYS_MAX} keys, and compare {RESTORE_VISITS_MAX}"
             raise InvalidInput("prefix", f"has too many changed keys: {rule}; {advice}")
+        if changed := [key for key, reason in plan.skipped.items() if reason == "changed"]:
+            others = f" and {counted(len(changed) - 1, 'other key')}" if changed[1:] else ""
+            raise UndoConflict(
+                f"the restore would overwrite a change of {shown(changed[0])}{others} that came after its preview; "
+                "nothing was changed"
+            )
         if not plan.is_complete:
             raise await self._missing_versions(command.prefix, plan)
         self._require_quota(command, plan)

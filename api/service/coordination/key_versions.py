@@ -161,10 +161,10 @@ class KeyVersionService:
         finally:
             self._write_lock.release()
 
-    def require_reached(self, revision: int) -> None:
+    def require_reached(self, revision: int, field: str = "revision") -> None:
         """Raise ``InvalidInput`` for a revision in the future."""
         if revision > (current := self._node.registry.revision):
-            raise InvalidInput("revision", f"{revision} is in the future: the cluster is at revision {current}")
+            raise InvalidInput(field, f"{revision} is in the future: the cluster is at revision {current}")
 
     def retention(self) -> str:
         """A clause that says which versions this cluster retains."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from heapq import nsmallest
 from typing import NamedTuple
 
 import msgspec
@@ -25,7 +26,16 @@ from artemis.api.service.writes.retries import idempotency_key
 from artemis.auth.tokens import PrefixPermission
 from artemis.coordination.commands import HoldsLock
 from artemis.errors import InvalidInput
-from artemis.keys.model import DeleteKey, DeletePrefix, KeyHasRevision, KeyOperation, KeysChanged, PutKey, WriteKeys
+from artemis.keys.model import (
+    DeleteKey,
+    DeletePrefix,
+    KeyEntry,
+    KeyHasRevision,
+    KeyOperation,
+    KeysChanged,
+    PutKey,
+    WriteKeys,
+)
 from artemis.outcomes import Aborted, KeysWritten, Transacted
 from artemis.ring import Compacted
 from artemis.transactions import Transaction
@@ -165,7 +175,19 @@ class KeyService:
     def get(self, principal: Principal | None, key: str) -> KeyInfo | None:
         self._check_read(principal, Topic("key", key))
         entry = self._node.registry.keys.by_name.get(key)
-        return None if entry is None else KeyInfo.of(entry)
+        return None if entry is None else self._describe(principal, entry, value=True)
+
+    def _describe(self, principal: Principal | None, entry: KeyEntry, *, value: bool) -> KeyInfo:
+        """A current key, with what the caller may know about its session."""
+        info, registry = KeyInfo.of(entry, value=value), self._node.registry
+        if entry.session_id is not None:
+            info.deleted_with_session = registry.keys.is_deleted_with_session(entry)
+            if entry.locked:
+                info.lock_index = entry.lock_index
+            session = registry.sessions.by_id[entry.session_id]
+            if self._authorizer.owns(principal, session.creator):
+                info.session_name = session.name
+        return info
 
     def page(
         self,
@@ -196,10 +218,7 @@ class KeyService:
                 end = after.find(separator, len(prefix)) if separator else -1
                 if end < 0:
                     entry = keys.by_name[after]
-                    info = KeyInfo.of(entry, value=values)
-                    if entry.session_id is not None:
-                        info.deleted_with_session = keys.is_deleted_with_session(entry)
-                    page.entries.append(info)
+                    page.entries.append(self._describe(principal, entry, value=values))
                     size += entry.size if values else len(after)
                     continue
                 folder = after[: end + len(separator)]
@@ -211,6 +230,38 @@ class KeyService:
                 )
                 after = max(keys.names.last_with_prefix(each) or after for each in parts)
                 pending = keys.names.with_prefix(readable, after, limit + 1)[::-1]
+        return page
+
+    async def session_page(
+        self,
+        principal: Principal | None,
+        prefix: str,
+        after: str,
+        limit: int,
+        *,
+        values: bool,
+        partial: bool,
+        locked: bool,
+        session_id: str,
+    ) -> KeyPage:
+        """Like ``page``, for the keys of one session or of all. ``locked``: only those held as Consul locks."""
+        ranges = tuple(self._readable(principal, Topic("prefix", prefix), partial))
+        keys, slicer = self._node.registry.keys, Slicer()
+        first: list[KeyInfo] = []
+        for each in [session_id] if session_id else list(keys.of_session):
+            names = keys.of_session.get(each, ())
+            entries = [keys.by_name[name] for name in names if name > after and name.startswith(ranges)]
+            first += [self._describe(principal, entry, value=values) for entry in entries if entry.locked or not locked]
+            if len(first) > 2 * limit:
+                first = nsmallest(limit + 1, first, key=lambda info: info.key)
+            await slicer.spend(1 + len(names))
+            keys = self._node.registry.keys  # a snapshot may have replaced the registry
+        page, size = KeyPage([], [], None, None if ranges == (prefix,) else list(ranges)), 0
+        for info in sorted(first, key=lambda info: info.key):
+            if len(page.entries) == limit or size >= limits.PAGE_BYTES_MAX:
+                return page._replace(next=page.entries[-1].key)
+            page.entries.append(info)
+            size += len(info.key) + len(info.value or b"")
         return page
 
     async def history(

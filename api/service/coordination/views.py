@@ -147,7 +147,13 @@ class KeyInfo(Struct, gc=False):
     session: Annotated[str, Meta(description="The session that owns the key, or holds it as a Consul lock.")] | None
     deleted_with_session: Annotated[
         bool | UnsetType,
-        Meta(description="Only in lists, for a key with a session. False if the key stays when that session ends."),
+        Meta(description="For a current key with a session. False if the key stays when that session ends."),
+    ] = UNSET
+    lock_index: Annotated[
+        int | UnsetType, Meta(description="For a current key that is held as a Consul lock: its `LockIndex`.")
+    ] = UNSET
+    session_name: Annotated[
+        str | UnsetType, Meta(description="For a current key with a session that the caller may use.")
     ] = UNSET
 
     @classmethod

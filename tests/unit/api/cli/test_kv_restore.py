@@ -66,6 +66,40 @@ def test_only_other_content_is_a_conflict_for_an_undo(site, later, code):
     assert ("has changed since" if code else "restored 1 key") in site.run(f"kv undo {mistake}", code)
 
 
+@pytest.mark.parametrize(
+    ("path", "later", "is_refused"),
+    [
+        ("keys/put", {"key": "pay/a", "value": encoded(b"corrected")}, True),
+        ("keys/put", {"key": "pay/b", "value": encoded(b"corrected")}, True),
+        ("keys/put", {"key": "pay/new", "value": ""}, True),
+        ("keys/delete", {"key": "pay/b"}, True),
+        ("keys/put", {"key": "pay/a", "value": encoded(b"wrong")}, False),
+        ("keys/put", {"key": "pay/a", "value": encoded(b"good")}, False),
+        ("keys/put", {"key": "payroll", "value": ""}, False),
+    ],
+)
+def test_the_command_that_a_dry_run_names_reverts_no_later_change(site, path, later, is_refused):
+    good = put(site, "pay/a", "pay/b")
+    seen = put(site, "pay/a", value=b"wrong")
+    command = advised(site.run(f"kv restore pay/ --to {good} --dry-run"), "restore")
+    site.post(path, **later)
+    before = site.keys()
+    printed = site.run(command, 1 if is_refused else 0)
+    assert ("came after its preview" in printed) == is_refused
+    # The state machine decides too, because a write may be applied between a node's check and its command.
+    command = key_versions.RestoreUnchangedKeys("pay/", good, seen)
+    outcome = asyncio.run(site.node.propose(command, timeout_ms=1_000))
+    assert (getattr(outcome, "reason", None) == "conflict") == is_refused
+    assert site.keys() == before if is_refused else site.node.registry.keys.by_name["pay/a"].value == b"good"
+
+
+def test_a_conditional_restore_works_before_the_upgrade_is_finalized(site):
+    site.use_log_format(12)
+    good, seen, later = (put(site, "pay/a", value=value) for value in (b"good", b"wrong", b"corrected"))
+    assert "came after its preview" in site.run(f"kv restore pay/ --to {good} --unchanged-since {seen}", 1)
+    assert "restored 1 key" in site.run(f"kv restore pay/ --to {good} --unchanged-since {later}")
+
+
 def test_single_writes_are_reverted_by_one_restore_which_can_be_undone(site):
     before = put(site, *NAMES[:100], "payroll/a")
     good = site.keys()
@@ -329,7 +363,8 @@ def test_a_preview_names_the_writers_of_what_it_reverts_and_no_others(site):
     bob("pay/same", "payroll/a")
     bob("pay/same", value=b"good")
     printed = site.run(f"kv restore pay/ --to {before} --dry-run")
-    assert printed == f"{site.stdout}It would revert changes by:\n    ann: pay/new\n    cron: 3 keys, such as pay/000\n"
+    writers = "It would revert changes by:\n    ann: pay/new\n    cron: 3 keys, such as pay/000\n"
+    assert printed.startswith(f"{site.stdout}{writers}To restore this")
     assert site.run(f"kv restore pay/ --to {before} --dry-run --json") == site.stdout
     assert [each["actor"]["token"] for each in json.loads(site.stdout)["writers"]] == ["ann", "cron"]
     for number in range(21):
