@@ -43,6 +43,7 @@ class Lab:
         assert len(self.cluster.log) <= entries + 1, "a change is one log entry"
         if path == "release":
             expected["rule"] = effect["rule"]
+        expected.pop("existing", None)  # only a dry run has it
         assert effect == expected
         return effect
 

@@ -7,9 +7,10 @@ from heapq import merge
 from itertools import chain, islice
 from typing import Annotated, Literal
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from artemis.api.service.discovery.filters import DiscoveryFilters
+from artemis.api.service.history import ActorInfo
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices
 from artemis.api.service.text import counted, shown
 from artemis.api.service.traffic.availability import Availability, AvailableCount, availability_batches, describe
@@ -28,6 +29,7 @@ from artemis.worker_ids import configured_id
 SUMMARY_SERVICES_MAX = 10
 SERVICES_MAX = 1_000
 WARNINGS_MAX = 20
+PULL_OUTS_SHOWN = 100
 
 WarningCode = Literal[
     "no-match",
@@ -70,6 +72,16 @@ class CoveredService(Struct, frozen=True):
         return not self.available and bool(self.available_before or (self.changed and not self.in_traffic))
 
 
+class ExistingPullOut(Struct, frozen=True):
+    """A pull-out of the target of a dry run, or one that covers some of its instances."""
+
+    target: Annotated[str, Meta(description="For people, such as `machine '10.0.0.1'`.")]
+    by: str | None
+    reason: str | None
+    at: Annotated[int, Meta(description="Milliseconds since 1970-01-01 UTC.", extra_json_schema={"format": "int64"})]
+    actor: ActorInfo | UnsetType = UNSET
+
+
 class Effect(Struct, frozen=True):
     """What a pull-out or bring-back changes for clients."""
 
@@ -79,6 +91,10 @@ class Effect(Struct, frozen=True):
     ]
     warnings: list[TrafficWarning]
     needs_confirmation: Annotated[bool, Meta(description="A service loses its last available instance.")]
+    existing: Annotated[
+        list[ExistingPullOut] | UnsetType,
+        Meta(description="In a dry run, if there are any: the first 100, beginning with those of the target itself."),
+    ] = UNSET
 
 
 class _ServiceTally:
@@ -97,10 +113,14 @@ class _ServiceTally:
         """Warnings for the first covered instances that were out anyway, or that stay out."""
         self.one_worker: list[TrafficWarning] = []
         """A warning if the target is a single worker process, whose id changes when it restarts."""
+        self.pulled_out: dict[Target, None] = {}
+        """The first targets whose pull-outs cover some of the same instances, as an ordered set."""
 
     def add(self, before: list[Availability], after: list[Availability]) -> None:
         covered = [(old, new) for old, new in zip(before, after, strict=True) if self._target in new.targets]
         self._covered += len(covered)
+        if len(self.pulled_out) < PULL_OUTS_SHOWN:
+            self.pulled_out |= dict.fromkeys(target for old, _ in covered for target in old.pull_outs)
         self._changed += sum(
             (old.listed and not new.listed) or (new.available and not old.available) for old, new in covered
         )
@@ -182,6 +202,7 @@ async def measure(
     services = _CoveredServices()
     urgent: list[TrafficWarning] = []
     others: list[TrafficWarning] = []
+    pulled_out = {key: None}
     slicer = Slicer(HEAVY_BATCH_SIZE)
     for service_id in await _services_of(registry, key):
         tally = _ServiceTally(registry, service_id, key, is_out=is_out)
@@ -192,6 +213,8 @@ async def measure(
         if not service.instances:
             continue
         services.add(service)
+        if len(pulled_out) < PULL_OUTS_SHOWN:
+            pulled_out |= tally.pulled_out
         if is_out and not service.available:
             urgent.append(none_available(registry, service.service_id, key))
         elif is_out and not was_out:
@@ -207,7 +230,18 @@ async def measure(
         urgent.append(TrafficWarning("already-out", f"The {describe(target)} was already pulled out."))
     elif not was_out and not is_out:
         urgent.append(TrafficWarning("not-out", f"The {describe(target)} had no pull-out of its own."))
-    return Effect(services.summary(), services.first(), bounded(chain(urgent, others)), bool(services.losing_all))
+    existing = list(islice(_existing(registry, pulled_out), PULL_OUTS_SHOWN))
+    warnings = bounded(chain(urgent, others))
+    return Effect(services.summary(), services.first(), warnings, bool(services.losing_all), existing or UNSET)
+
+
+def _existing(registry: Registry, targets: Iterable[Target]) -> Iterator[ExistingPullOut]:
+    # Several targets may be aliases of one stored row, because an instance need not name its region.
+    rows = {row.target: row for target in targets for row in registry.management.operations_on(target)}
+    for row in rows.values():
+        for each in row.operations:
+            by = each.by
+            yield ExistingPullOut(describe(row.target), by.operator_id, by.reason, by.at_ms, ActorInfo.of(by.actor))
 
 
 async def covers_any(registry: Registry, target: Target) -> bool:

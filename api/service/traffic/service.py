@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, nullcontext, suppress
 from typing import NamedTuple
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from artemis.api.service.access.auth import Authorizer
@@ -152,9 +153,8 @@ class TrafficService:
             staying = operations_on(registry, target)
         is_out = out or bool(staying)
         effect = await measure(registry, self._filters, target, self.read_scope(call), was_out=was_out, is_out=is_out)
-        return replace(
-            effect, warnings=bounded([*warnings, *(still_out(target, staying) if staying else effect.warnings)])
-        )
+        warnings = bounded([*warnings, *(still_out(target, staying) if staying else effect.warnings)])
+        return replace(effect, warnings=warnings, existing=effect.existing if intent.dry_run else UNSET)
 
     def authorize(self, call: CallContext, service_id: str) -> None:
         """Raise ``PermissionDenied`` if the caller's token is limited to other services."""
