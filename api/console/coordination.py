@@ -13,13 +13,22 @@ from typing import Final
 
 from artemis.api.console import values
 from artemis.api.console.api_client import ApiClient, ConsoleError, Row
-from artemis.api.console.content import PageContent, build_url, command_line
+from artemis.api.console.content import PAGE_ROWS, PageContent, build_url, command_line
 from artemis.api.console.coordination_pages import folder_of
-from artemis.api.console.forms import Form, FormPage, FormResponse, number_field, required_field
+from artemis.api.console.forms import (
+    Form,
+    FormPage,
+    FormResponse,
+    fingerprint,
+    if_outdated,
+    number_field,
+    required_field,
+)
+from artemis.api.console.key_versions import state_at, writes_after
 from artemis.api.service.coordination.limits import KEY_VALUE_BYTES_MAX
 
-KEY_FORM_BYTES_MAX: Final = 2 * KEY_VALUE_BYTES_MAX + 4096
-"""Room for the other fields and the largest value, even if it is all line feeds, which a browser sends as CRLF."""
+KEY_FORM_BYTES_MAX: Final = 2 * KEY_VALUE_BYTES_MAX + 16 * 1024
+"""Room for the other fields, a login, and the largest value, even if it is all line feeds, which are sent as CRLF."""
 
 
 async def revoke(api: ApiClient, query: Form) -> PageContent:
@@ -36,6 +45,31 @@ async def _submit_revoke(api: ApiClient, form: Form) -> str:
     result = await api.write("locks/revoke", {"name": name, "token": number_field(form, "token"), "force": force})
     done = "forced" if force else "revoke"
     return build_url("locks", name=name, seen=result.revision, done=done if result.content["revoked"] else "unchanged")
+
+
+async def release_lock(api: ApiClient, query: Form) -> PageContent:
+    """Preview destroying the ``session`` that holds ``key`` as a Consul lock."""
+    key, session = required_field(query, "key"), required_field(query, "session")
+    entry = await _entry(api, key)
+    if entry is None or entry["session"] != session or "lock_index" not in entry:
+        return PageContent({"entry": None})
+    found = await api.read("keys", session=session, values="false", partial="true", limit=PAGE_ROWS)
+    locks = {each["key"]: each["lock_index"] for each in found["entries"] if "lock_index" in each}
+    return PageContent({"entry": entry, "found": found, "previewed": fingerprint(entry["lock_index"], locks)})
+
+
+async def _submit_release(api: ApiClient, form: Form) -> str | FormResponse:
+    api.require_current()
+    preview = await release_lock(api, form)
+    if preview.fields["entry"] is None:
+        return build_url("keys", key=form["key"], done="unchanged")
+    if (outdated := if_outdated(preview, form)) is not None:
+        return outdated
+    if "force" not in form:
+        raise ConsoleError(HTTPStatus.BAD_REQUEST, "Nothing was changed. Select Force to confirm.")
+    result = await api.write("sessions/close", {"id": form["session"]})
+    done = "release-lock" if result.content["existed"] else "unchanged"
+    return build_url("keys", key=form["key"], seen=result.revision, done=done)
 
 
 async def move_primary(api: ApiClient, query: Form) -> PageContent:
@@ -87,30 +121,37 @@ async def edit_key(api: ApiClient, query: Form) -> PageContent:
     return _editor(key or query.get("prefix", ""), _version_of(entry), draft._asdict())
 
 
-async def _submit_key(api: ApiClient, form: Form) -> str | FormResponse:
-    key, draft = form.get("key", ""), {"text": form.get("value", ""), "encoding": form.get("encoding", "")}
-    # A put also replaces the key's flags and session, so the form sends them back unchanged. The put is conditional on
-    # the revision, so it cannot restore outdated values.
+async def _resume_key(_api: ApiClient, form: Form) -> PageContent:
+    """The editor with a draft. That stays based on the revision at which it was opened, so saving finds a conflict."""
     version = {
         "revision": number_field(form, "revision"),
         "flags": number_field(form, "flags"),
         "session": form.get("session"),
     }
+    return _editor(form.get("key", ""), version, {"text": form["value"], "encoding": form.get("encoding", "")})
+
+
+async def _submit_key(api: ApiClient, form: Form) -> str | FormResponse:
+    editor = (await _resume_key(api, form)).fields
+    key, version, draft = editor["key"], editor["version"], editor["draft"]
     try:
         value = values.submitted(**draft)
     except ValueError as exc:
-        return FormResponse(HTTPStatus.BAD_REQUEST, _editor(key, version, draft, problem=f"{exc} Nothing was changed."))
+        raise ConsoleError(HTTPStatus.BAD_REQUEST, f"{exc} Nothing was changed.") from None
+    # A put also replaces the key's flags and session, so the form sends them back unchanged. The put is conditional on
+    # the revision, so it cannot restore outdated values.
     body = {"key": key, "value": value, "flags": version["flags"], "session": version["session"] or None}
-    try:
-        result = await api.write("keys/put", {**body, "expected_revision": version["revision"]})
-        if result.content["succeeded"]:
-            return build_url("keys", key=key, seen=result.revision, done="edit-key")
-        current = await _entry(api, key)
-    except ConsoleError as error:
-        if error.status == HTTPStatus.UNAUTHORIZED:
-            raise
-        return FormResponse(error.status, _editor(key, version, draft, problem=error.message))
-    return FormResponse(HTTPStatus.CONFLICT, _editor(key, _version_of(current), draft, conflict=True, current=current))
+    result = await api.write("keys/put", {**body, "expected_revision": version["revision"]})
+    if result.content["succeeded"]:
+        return build_url("keys", key=key, seen=result.revision, done="edit-key")
+    current = await _entry(api, key)
+    conflict: Row = {"current": current, "writes": await writes_after(api, key, version["revision"])}
+    if current is not None:
+        # Compare with the version that was opened, so that the draft's own changes do not hide the colleague's.
+        opened = (await state_at(api, key, version["revision"]))["entry"] if version["revision"] else None
+        conflict["is_since_opened"] = opened is not None
+        conflict["difference"] = await values.compare(value if opened is None else opened["value"], current["value"])
+    return FormResponse(HTTPStatus.CONFLICT, _editor(key, _version_of(current), draft, conflict=conflict))
 
 
 def _editor(key: str, version: Row, draft: Row, **notes: object) -> PageContent:
@@ -148,9 +189,10 @@ async def _entry(api: ApiClient, key: str) -> Row | None:
 
 FORMS: Mapping[str, FormPage] = {
     "revoke": FormPage(revoke, _submit_revoke),
+    "release-lock": FormPage(release_lock, _submit_release),
     "move-primary": FormPage(move_primary, _submit_move),
     "enable-primary": FormPage(enable_primary, _submit_enable),
     "disable-primary": FormPage(disable_primary, _submit_disable),
-    "edit-key": FormPage(edit_key, _submit_key),
+    "edit-key": FormPage(edit_key, _submit_key, _resume_key),
     "delete-key": FormPage(delete_key, _submit_delete),
 }

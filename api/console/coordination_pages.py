@@ -11,15 +11,29 @@ from artemis.api.console.content import EVENT_ROWS, PAGE_ROWS, PageContent, buil
 
 
 async def locks(api: ApiClient, query: QueryParams) -> PageContent:
-    """The locks with a ``prefix``, or the holders and the queue of the lock ``name``."""
+    """The native and the Consul locks with a ``prefix``, or the holders and the queue of the native lock ``name``."""
     name, prefix = query.get("name", ""), query.get("prefix") or None
     selection = {"name": name} if name else {"prefix": prefix}
     position = {} if name else {"after": query.get("after") or None, "limit": PAGE_ROWS}
-    found = await api.read("locks", **selection, **position)
+    held = {"prefix": prefix, "after": query.get("after_key") or None, "limit": PAGE_ROWS}
+    held |= {"locked": "true", "values": "false", "partial": "true"}
+    # A token may cover either kind alone: native locks by its lock prefixes, and Consul's by its key prefixes.
+    try:
+        consul = None if name else await api.read("keys", **held)
+    except ConsoleError as error:
+        if error.status != HTTPStatus.FORBIDDEN:
+            raise
+        consul = None
+    try:
+        found = await api.read("locks", **selection, **position)
+    except ConsoleError as error:
+        if error.status != HTTPStatus.FORBIDDEN or consul is None:
+            raise
+        return PageContent({"consul": consul}, path=build_url("keys", **held))
     past = await api.read("locks/history", **selection, limit=EVENT_ROWS, before=query.get("before"))
     path = build_url("locks", **selection, **position)
     return PageContent(
-        {"name": name, "found": found, **past},
+        {"name": name, "found": found, "consul": consul, **past},
         command_line("locks", name or prefix or ""),
         path,
     )

@@ -2,6 +2,10 @@
 
 The cluster keeps changing while an operator reads a preview. So the form carries a fingerprint of what it showed, and
 the preview is computed again on submission. If the two differ, nothing is changed and the operator gets the new one.
+
+A handler reports a failure by raising ``ConsoleError``. The console then shows the form again, with the cause and with
+the submitted fields in place of the query. So a form must submit the parameters of its page under the same names, and
+take the values of its inputs from ``query``.
 """
 
 from __future__ import annotations
@@ -21,6 +25,13 @@ Form = Mapping[str, str]
 REASON = "--reason=TEXT"
 
 
+class Draft(NamedTuple):
+    """A submitted form. If it cannot be shown again at once, the login or error page carries it in hidden fields."""
+
+    action: str
+    fields: Form
+
+
 class FormResponse(NamedTuple):
     """A page rendered directly in response to a submission, when a redirect would lose the input or the result."""
 
@@ -37,6 +48,8 @@ class FormPage(NamedTuple):
     show: Callable[[ApiClient, Form], Awaitable[PageContent]]
     submit: Callable[[ApiClient, Form], Awaitable[str | FormResponse]]
     """Returns the URL of the page with the result, or the page itself."""
+    resume: Callable[[ApiClient, Form], Awaitable[PageContent]] | None = None
+    """Shows a draft again, if ``show`` cannot."""
 
 
 def fingerprint(*facts: object) -> str:

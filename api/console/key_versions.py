@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping
 from http import HTTPStatus
 
 from artemis.api.console import values
 from artemis.api.console.api_client import ApiClient, ConsoleError, Row
-from artemis.api.console.content import PageContent, build_url, command_line
+from artemis.api.console.content import EVENT_ROWS, PageContent, build_url, command_line
 from artemis.api.console.forms import (
     Form,
     FormPage,
-    FormResponse,
-    fingerprint,
-    if_outdated,
     number_field,
     required_field,
 )
@@ -27,23 +23,34 @@ async def key_version(api: ApiClient, query: Form) -> PageContent:
     events = (await api.read("keys/history", key=key, limit=1, before=f"{revision + 1}-0"))["events"]
     if not events or events[0]["revision"] != revision:
         raise ConsoleError(HTTPStatus.NOT_FOUND, f"No write of {key!r} at revision {revision} is retained.")
-    before = await _state_at(api, key, revision - 1)
-    after = await _state_at(api, key, revision)
-    difference = None
+    before, after = await state_at(api, key, revision - 1), await state_at(api, key, revision)
+    current = (await api.read("keys/get", key=key))["entry"]
+    fields = {"key": key, "event": events[0], "before": before, "after": after, "current": current}
     if before["entry"] and after["entry"]:
-        difference = await asyncio.to_thread(values.difference, before["entry"]["value"], after["entry"]["value"])
-    fields = {
-        "key": key,
-        "event": events[0],
-        "before": before,
-        "after": after,
-        "difference": difference,
-        "current": (await api.read("keys/get", key=key))["entry"],
-    }
+        fields["difference"] = await values.compare(before["entry"]["value"], after["entry"]["value"])
+    if _has_changed_since(revision, after["entry"], current):
+        # A restore would erase this, so the page shows it.
+        later = fields["later"] = {"current": current, "writes": await writes_after(api, key, revision)}
+        if base := after["entry"] or before["entry"]:
+            later["difference"] = await values.compare(base["value"], current["value"])
+            later["base"] = base["revision"]
     return PageContent(fields, command_line("kv get", key, options=[f"--revision={revision}"]))
 
 
-async def _state_at(api: ApiClient, key: str, revision: int) -> Row:
+def _has_changed_since(revision: int, written: Row | None, current: Row | None) -> bool:
+    """Whether a key has other content than the write at ``revision`` gave it, which may be unknown."""
+    if current is None or current["revision"] == revision:
+        return False
+    return written is None or (written["value"], written["flags"]) != (current["value"], current["flags"])
+
+
+async def writes_after(api: ApiClient, key: str, revision: int) -> list[Row]:
+    """The last retained writes of a key that came after ``revision``."""
+    events = (await api.read("keys/history", key=key, limit=EVENT_ROWS))["events"]
+    return [event for event in events if event["revision"] > revision]
+
+
+async def state_at(api: ApiClient, key: str, revision: int) -> Row:
     """Return the key's ``entry`` at a revision. If that version is no longer retained, ``missing`` has the reason."""
     try:
         return await api.read("keys/version", key=key, revision=revision)
@@ -54,15 +61,22 @@ async def _state_at(api: ApiClient, key: str, revision: int) -> Row:
 
 
 async def _submit_restore(api: ApiClient, form: Form) -> str:
-    key, revision = required_field(form, "key"), number_field(form, "revision")
+    key, revision, seen = required_field(form, "key"), number_field(form, "restore"), number_field(form, "current")
+    changed = ConsoleError(HTTPStatus.CONFLICT, "Nothing was restored: the key has changed since you opened this page.")
     api.require_current()  # a stale read could bring back a purged value
+    page = (await key_version(api, form)).fields
+    if seen != (page["current"]["revision"] if page["current"] else 0):
+        raise changed
+    if "later" in page and "overwrite" not in form:
+        raise ConsoleError(HTTPStatus.CONFLICT, "Nothing was restored: confirm that the later changes are erased.")
     entry = (await api.read("keys/version", key=key, revision=revision))["entry"]
     if entry is None:
         raise ConsoleError(HTTPStatus.NOT_FOUND, f"The key did not exist at revision {revision}. Nothing was changed.")
-    body = {"key": key, "value": entry["value"], "flags": entry["flags"]}
-    result = await api.write("keys/put", {**body, "expected_revision": number_field(form, "current")})
-    done = "key-version" if result.content["succeeded"] else "not-restored"
-    return build_url("keys", key=key, seen=result.revision, done=done)
+    body = {"key": key, "value": entry["value"], "flags": entry["flags"], "expected_revision": seen}
+    result = await api.write("keys/put", body)
+    if not result.content["succeeded"]:
+        raise changed
+    return build_url("keys", key=key, seen=result.revision, done="key-version")
 
 
 async def restore_keys(api: ApiClient, query: Form) -> PageContent:
@@ -80,9 +94,8 @@ async def restore_keys(api: ApiClient, query: Form) -> PageContent:
         if error.status not in (HTTPStatus.BAD_REQUEST, HTTPStatus.CONFLICT, HTTPStatus.GONE):
             raise
         return PageContent({**fields, "problem": error.message})  # the form stays, for another target
-    previewed = fingerprint(plan["to_revision"], plan["restored"], plan["deleted"], plan["steps"], plan["writers"])
-    command = command_line("kv restore", prefix, options=[f"--to={plan['to_revision']}"])
-    return PageContent({**fields, "plan": plan, "previewed": previewed}, command)
+    options = [f"--to={plan['to_revision']}", f"--unchanged-since={plan['revision']}"]
+    return PageContent({**fields, "plan": plan}, command_line("kv restore", prefix, options=options))
 
 
 def _target(text: str, now_ms: int) -> Row:
@@ -94,16 +107,10 @@ def _target(text: str, now_ms: int) -> Row:
     return {"at": at_ms // 1000 * 1000 + 999}  # the whole second, because the console shows no milliseconds
 
 
-async def _submit_restore_keys(api: ApiClient, form: Form) -> str | FormResponse:
+async def _submit_restore_keys(api: ApiClient, form: Form) -> str:
     prefix = required_field(form, "prefix")
-    required_field(form, "to")
-    api.require_current()
-    preview = await restore_keys(api, form)
-    if "problem" in preview.fields:
-        return FormResponse(HTTPStatus.CONFLICT, preview)
-    if outdated := if_outdated(preview, form):
-        return outdated
-    result = await api.write("keys/restore", {"prefix": prefix, "revision": preview.fields["plan"]["to_revision"]})
+    previewed = {name: number_field(form, name) for name in ("revision", "unchanged_since")}
+    result = await api.write("keys/restore", {"prefix": prefix, **previewed})
     done = "restore-keys" if result.content["restored"] or result.content["deleted"] else "unchanged"
     return build_url("keys", prefix=prefix, history=1, seen=result.revision, done=done)
 

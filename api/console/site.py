@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
 from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -15,6 +17,7 @@ from urllib.parse import parse_qsl, quote
 from zlib import crc32
 
 import orjson
+from starlette.datastructures import QueryParams
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import RedirectResponse, Response, StreamingResponse
@@ -27,7 +30,7 @@ from artemis.api.console.content import PageContent, build_url
 from artemis.api.console.coordination import KEY_FORM_BYTES_MAX
 from artemis.api.console.events import filter_time, timeline_url
 from artemis.api.console.formatting import FILTERS, last_use, timestamp
-from artemis.api.console.forms import Form, FormPage, FormResponse
+from artemis.api.console.forms import Draft, Form, FormPage, FormResponse
 from artemis.api.console.live import VIEW_PAGES, ChangeNotifier, until_denied
 from artemis.api.console.pages import PAGES
 from artemis.api.console.relogin import redirect_once, relogin_url
@@ -94,7 +97,9 @@ FORMS: Final[Mapping[str, FormPage]] = {
 
 The messages shown after a submission are in ``ACTIONS``.
 """
-BY_PREFIX: Final = frozenset(("locks", "revoke", "keys", "edit-key", "delete-key", "key-version", "restore-keys"))
+BY_PREFIX: Final = frozenset(
+    ("locks", "revoke", "release-lock", "keys", "edit-key", "delete-key", "key-version", "restore-keys")
+)
 """Pages that need no ``read`` permission if the viewer's token grants access to some key or lock prefixes."""
 
 HEADERS: Final = {
@@ -155,6 +160,7 @@ class Console:
         environment.filters["filter_time"] = filter_time
         environment.filters["last_use"] = lambda at_ms: last_use(at_ms, self._now_ms())
         environment.globals |= {"url": build_url, "timeline_url": timeline_url, "static": self._static}
+        environment.globals |= {"FORM_BYTES_MAX": FORM_BYTES_MAX, "KEY_FORM_BYTES_MAX": KEY_FORM_BYTES_MAX}
         return {name: environment.get_template(name) for name in environment.list_templates()}
 
     async def _serve(self, request: Request) -> Response:
@@ -167,23 +173,58 @@ class Console:
             return await self._post(request, api, name)
         if request.method not in ("GET", "HEAD"):
             raise ConsoleError(HTTPStatus.METHOD_NOT_ALLOWED, f"{request.method}: must be GET or POST")
-        if name == "log-in":  # the browser's address after a failed login
+        if name in ("log-in", "resume"):  # the browser's address after a failed login, or with a draft
             return RedirectResponse(HOME, HTTPStatus.TEMPORARY_REDIRECT, HEADERS)
         if name in JSON_PATHS:
             found = await api.read(name.removeprefix("api/"), **{key: query.getlist(key) for key in query})
             return Response(orjson.dumps(found, option=orjson.OPT_INDENT_2), 200, HEADERS, "application/json")
-        report = await _report(api, name)
-        if name in FORMS:
-            show = FORMS[name].show
-            return await self._respond(request, self._render(request, report, show.__name__, await show(api, query)))
         if name in ACTIONS:
-            preview = (
-                await preview_action(api, name, query) if report.get("leader_id") else PageContent({"action": name})
-            )
-            return await self._respond(request, self._render(request, report, "confirm", preview))
+            return await self._respond(request, await self._form(request, api, name))
+        try:
+            report = await _report(api, name)
+        except ConsoleError:
+            if not name and (page := await _page_by_prefix(api)):
+                return RedirectResponse(page, HTTPStatus.TEMPORARY_REDIRECT, HEADERS)
+            raise
         if name not in PAGES:
             raise ConsoleError(HTTPStatus.NOT_FOUND, f"Page not found: {request.url.path!r}.")
-        return await self._respond(request, await self._page(request, api, name, report))
+        try:
+            return await self._respond(request, await self._page(request, api, name, report))
+        except ConsoleError as error:
+            if query and error.status in (HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN):
+                with suppress(ConsoleError):
+                    body = await self._refused_filter(request, api, name, report, error.message)
+                    return await self._respond(request, body, error.status)
+            raise
+
+    async def _refused_filter(self, request: Request, api: ApiClient, name: str, report: Row, cause: str) -> bytes:
+        """Render the filter form of a page with what was typed, and why it was refused.
+
+        The template needs data, so it gets that of the unfiltered page, which the style sheet hides.
+        """
+        page, typed = PAGES[name], request.query_params
+        fields = dict((await page(api, QueryParams(id=typed.get("id", "")))).fields)
+        if "listing" in fields:
+            filters = tuple(each for each in typed.multi_items() if each[0] not in ("id", "after"))
+            fields["listing"] = replace(fields["listing"], params=filters)
+        content = PageContent({**fields, "failure": cause, "is_filter_refused": True})
+        # With a state, the page is live once the filter has been corrected in place.
+        return self._render(request, report, page.__name__, content, self.live.state() if report else "")
+
+    async def _form(
+        self, request: Request, api: ApiClient, name: str, draft: Form | None = None, **notes: object
+    ) -> bytes:
+        """Render the form of an action, filled in with ``draft``. ``notes`` are further variables of its template."""
+        report, query = await _report(api, name), request.query_params if draft is None else draft
+        if name in FORMS:
+            resume = None if draft is None else FORMS[name].resume
+            content = await (resume or FORMS[name].show)(api, query)
+        elif report.get("leader_id"):
+            content = await preview_action(api, name, query)
+        else:
+            content = PageContent({"action": name})
+        content = content._replace(fields={**content.fields, **notes})
+        return self._render(request, report, _template_of(name), content, form=draft)
 
     async def _page(self, request: Request, api: ApiClient, name: str, report: Row) -> bytes:
         """Render a page. After a change all its viewers reload at once, so identical requests share one rendering."""
@@ -252,6 +293,7 @@ class Console:
             report = {}
         # Show the login form also to a viewer whose JWT matches no token: they may have a token secret to enter.
         viewer, fields = self._viewer(request), dict[str, object](message=error.message)
+        fields["draft"] = getattr(request.state, "draft", None)
         lacks_token = error.status == HTTPStatus.FORBIDDEN and viewer.is_unmatched
         if viewer.principal is not None:
             fields["claims"] = self._guard.authorizer.authenticator.unmatched_claims(viewer.principal)
@@ -266,25 +308,41 @@ class Console:
     async def _post(self, request: Request, api: ApiClient, name: str) -> Response:
         if is_cross_site(request.headers):
             raise ConsoleError(HTTPStatus.FORBIDDEN, "This form was submitted by another site. Nothing was changed.")
-        form = await (self._read_key_form(request) if name == "edit-key" else self._read_form(request))
+        # ``log-in`` and ``resume`` carry the draft of the form that their query names. Neither submits it.
+        action = request.query_params.get("form", "") if name in ("log-in", "resume") else name
+        form = await (self._read_key_form(request) if action == "edit-key" else self._read_form(request))
+        # Beside a draft, the login's field is not called "token", because drafts use that name. No page may repeat it.
+        secret = form.pop("secret", "") if action else form.pop("token", "")
+        if action in ACTIONS:
+            request.state.draft = Draft(action, form)
         if name == "log-in":
-            return await self._log_in(request, form.get("token", "").strip(), form.get("next", ""))
+            return await self._log_in(request, secret.strip(), form.get("next", ""))
         if name == "log-out":
             response = RedirectResponse(HOME, HTTPStatus.SEE_OTHER, HEADERS)
             response.set_cookie(COOKIE, "", max_age=0, path=None)
             return response
-        if name not in ACTIONS:
+        if action not in ACTIONS:
             raise ConsoleError(HTTPStatus.NOT_FOUND, f"{request.url.path} does not accept forms.")
+        if name == "resume":
+            return await self._respond(request, await self._form(request, api, action, form, is_resumed=True))
+        try:
+            return await self._submit(request, api, action, form)
+        except ConsoleError as error:
+            if error.status != HTTPStatus.UNAUTHORIZED:
+                with suppress(ConsoleError):
+                    # With a new client, whose reads need no quorum.
+                    body = await self._form(request, self._api(request), action, form, failure=error.message)
+                    return await self._respond(request, body, error.status)
+            raise
+
+    async def _submit(self, request: Request, api: ApiClient, name: str, form: Form) -> Response:
         # Read the report before the action: a viewer who replaces their own token cannot read it afterwards, but must
         # still get the page with the new secret.
         report = await _report(api, name)
-        if name in FORMS:
-            template, result = FORMS[name].show.__name__, await FORMS[name].submit(api, form)
-        else:
-            template, result = "confirm", await perform_action(api, name, form)
+        result = await (FORMS[name].submit(api, form) if name in FORMS else perform_action(api, name, form))
         if not isinstance(result, FormResponse):
             return RedirectResponse(result, HTTPStatus.SEE_OTHER, HEADERS)
-        body = self._render(request, report, template, result.content, form=form)
+        body = self._render(request, report, _template_of(name), result.content, form=form)
         return await self._respond(request, body, result.status)
 
     async def _read_body(self, request: Request, bytes_max: int, *, decompress: bool = True) -> bytes:
@@ -330,8 +388,16 @@ class Console:
         if not (secret and secret.isascii() and secret.isprintable()):
             raise ConsoleError(HTTPStatus.UNAUTHORIZED, "this is not a valid token")
         # ``whoami`` rejects an invalid token even if access control is off.
-        await ApiClient(request.app, self._guard, request.scope, [bearer_header(secret)], self._now_ms()).read("whoami")
-        response = RedirectResponse(_local_page(page), HTTPStatus.SEE_OTHER, HEADERS)
+        api = ApiClient(request.app, self._guard, request.scope, [bearer_header(secret)], self._now_ms())
+        await api.read("whoami")
+        if draft := getattr(request.state, "draft", None):
+            # With 307 the browser sends the draft again, now with the cookie.
+            response = RedirectResponse(build_url("resume", form=draft.action), HTTPStatus.TEMPORARY_REDIRECT, HEADERS)
+        else:
+            page = _local_page(page)
+            if page.partition("?")[0] not in BY_PREFIX:
+                page = await _page_by_prefix(api) or page
+            response = RedirectResponse(page, HTTPStatus.SEE_OTHER, HEADERS)
         # Behind a proxy that terminates TLS, the scheme here is http, but the Origin header still says https.
         secure = request.url.scheme == "https" or request.headers.get("origin", "").startswith("https://")
         # Without a path, browsers scope the cookie to the console's directory, including a proxy's prefix.
@@ -395,6 +461,21 @@ async def _report(api: ApiClient, page: str) -> Row:
         if error.status == HTTPStatus.FORBIDDEN and page in BY_PREFIX:
             return {}
         raise
+
+
+async def _page_by_prefix(api: ApiClient) -> str | None:
+    """The first page for a viewer who may see only keys or locks. None for any other viewer."""
+    with suppress(ConsoleError):
+        identity = await api.read("whoami")
+        if identity["access"] == "enforce" and identity["right"] == "none" and identity["tokens"]:
+            has_keys = any(token.get("read_keys") or token.get("write_keys") for token in identity["tokens"])
+            if has_keys or any(token.get("locks") for token in identity["tokens"]):
+                return "keys" if has_keys else "locks"
+    return None
+
+
+def _template_of(action: str) -> str:
+    return FORMS[action].show.__name__ if action in FORMS else "confirm"
 
 
 def is_cross_site(headers: Mapping[str, str]) -> bool:

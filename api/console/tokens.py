@@ -51,19 +51,21 @@ async def new_token(api: ApiClient, _: Form) -> PageContent:
 
 async def _submit_new(api: ApiClient, form: Form) -> FormResponse:
     api.require_current()
-    try:
-        request = _token_request(form)
-        if form.get("replace") == request["id"]:
-            request["force"] = True
-        is_own = request["id"] == api.admin_token_id()
-        created = (await api.write("tokens/create", request)).content
-    except ConsoleError as error:
-        if error.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
-            raise
-        if error.status == HTTPStatus.CONFLICT and (name := form["name"].strip()) in await _all_tokens(api):
-            return FormResponse(error.status, PageContent({"taken": name}))
-        return FormResponse(error.status, PageContent({"problem": error.message}))
+    request = _token_request(form)
+    if (taken := (await _all_tokens(api)).get(request["id"])) is not None:
+        # The choice to replace names one token, not its name. So sending it again, as reloading the result does, cannot
+        # replace the token that it has created.
+        if form.get("replace") != _version_of(taken):
+            return FormResponse(HTTPStatus.CONFLICT, PageContent({"taken": taken["id"], "version": _version_of(taken)}))
+        request["force"] = True
+    is_own = request["id"] == api.admin_token_id()
+    created = (await api.write("tokens/create", request)).content
     return FormResponse(HTTPStatus.OK, PageContent({"created": created, "is_own": is_own}))
+
+
+def _version_of(token: Row | None) -> str:
+    """A fingerprint that changes when a token is changed or replaced, but not when it is used."""
+    return fingerprint({field: value for field, value in (token or {}).items() if field != "used_at"})
 
 
 def _token_request(form: Form) -> Row:
@@ -103,13 +105,12 @@ async def revoke_token(api: ApiClient, query: Form) -> PageContent:
     token = by_name.get(name)
     admins = [each["id"] for each in by_name.values() if each["right"] == "admin" and not _has_expired(each, api)]
     is_own, is_last_admin = name == api.admin_token_id(), admins == [name]
-    facts = {field: value for field, value in (token or {}).items() if field != "used_at"}
     fields = {
         "token": token,
         "is_own": is_own,
         "is_last_admin": is_last_admin,
         "type_to_confirm": name if token and (is_own or is_last_admin) else None,
-        "previewed": fingerprint(facts, is_last_admin),
+        "previewed": fingerprint(_version_of(token), is_last_admin),
     }
     return PageContent(fields, command_line("token delete", name))
 

@@ -1,11 +1,13 @@
 """Shows and edits the values of keys and locks, which are bytes, without ever changing them by accident.
 
 A browser sends every line break of a text area as CRLF, and cannot hold invalid UTF-8 or NUL in one. So a value is
-edited as text only if that can be reversed exactly, and otherwise as base64.
+edited as text only if that can be reversed exactly, and otherwise as base64. ``static/forms.js`` applies the same rule
+when the user switches the format.
 """
 
 from __future__ import annotations
 
+import asyncio
 import re
 from base64 import b64decode, b64encode, encodebytes
 from collections import Counter
@@ -64,8 +66,13 @@ def preview(encoded: str | None) -> Preview:
     return Preview(_with_escapes(head), True, is_truncated)
 
 
+async def compare(old_encoded: str, new_encoded: str) -> Difference:
+    """Compute the ``difference`` in a thread, because it can take half a second."""
+    return await asyncio.to_thread(difference, old_encoded, new_encoded)
+
+
 def difference(old_encoded: str, new_encoded: str) -> Difference:
-    """Compare two values in base64 by lines. This can take half a second, so call it in a thread."""
+    """Compare two values in base64 by lines."""
     old_value, new_value = b64decode(old_encoded), b64decode(new_encoded)
     old, new = _LINE.findall(old_value), _LINE.findall(new_value)
     differing = (number for number, (left, right) in enumerate(zip(old, new, strict=False)) if left != right)

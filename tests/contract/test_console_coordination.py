@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import html
+import json
 import logging
 import re
 from base64 import b64decode, b64encode
@@ -12,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from artemis.api.config.settings import AccessSettings
-from artemis.api.console import values
+from artemis.api.console import coordination_pages, values
 from artemis.api.service.coordination.limits import KEY_VALUE_BYTES_MAX
 from tests.support import loopback
 from tests.support.console import HOSTILE, Console, Elements, assert_command_exists
@@ -123,6 +124,82 @@ def test_an_old_form_does_not_revoke_the_next_holder():
     assert console.post("revoke", {"name": "reports"}).status_code == 400
 
 
+def consul_lock(console, key, token=None, session=None, **terms):
+    """Acquire ``key`` through Consul's API, and return the session."""
+    headers = {"authorization": f"Bearer {token}"} if token else ADMIN
+    if session is None:
+        body = {"Name": "patroni", "LockDelay": "0s", **terms}
+        session = console.api.send(
+            "PUT", "/v1/session/create", content=json.dumps(body).encode(), headers=headers
+        ).json()["ID"]
+    assert console.api.send("PUT", f"/v1/kv/{key}?acquire={session}", content=b"x", headers=headers).json() is True
+    return session
+
+
+def test_consul_locks_come_in_pages_and_their_keys_say_what_ends_with_the_session(monkeypatch):
+    monkeypatch.setattr(coordination_pages, "PAGE_ROWS", 1)
+    console = Console(consul=True)
+    for key in "dcb":
+        consul_lock(console, f"db/{key}")
+    consul_lock(console, "db/a", Behavior="delete")
+    put(console, "db/ephemeral", b"", session=new_session(console))
+    put(console, "db/plain", b"")
+    pages = [console.get("locks")]
+    while "Next page" in pages[-1].text:
+        pages.append(console.get(pages[-1].link("after_key=")))
+    assert [page.column("Key") for page in pages] == [["db/a"], ["db/b"], ["db/c"], ["db/d"]]
+    assert console.get("locks", prefix="db/c").column("Key") == ["db/c"]
+    for key, fate in ("a", "is deleted"), ("b", "is released, and keeps its value"), ("ephemeral", "is deleted"):
+        page = console.get("keys", key=f"db/{key}")
+        assert f"When that session ends, the key {fate}." in page.text
+        assert ("Release" in page.text) == (key != "ephemeral")
+
+
+def test_releasing_a_consul_lock_needs_force_and_spares_a_successor_and_unseen_locks():
+    console = Console(consul=True)
+    first = consul_lock(console, "db/leader")
+    link = console.get("locks").link("release-lock")
+    preview = console.get(link)
+    assert "Select Force" in console.confirm("release-lock", preview, 400).text
+    consul_lock(console, "db/other", session=first)
+    current = console.confirm("release-lock", preview, 409, force="on")
+    assert current.column("Key of the session") == ["db/leader", "db/other"]
+    assert "The session was destroyed" in console.confirm("release-lock", current, force="on").text
+    assert entry(console, "db/leader").session_id is None
+    second = consul_lock(console, "db/leader")
+    assert "Nothing changed." in console.confirm("release-lock", current, force="on").text
+    assert "no longer holds this lock" in console.get(link).text
+    assert entry(console, "db/leader").session_id == second
+
+
+def test_consul_locks_are_seen_by_key_prefix_and_released_only_by_their_token_or_an_admin():
+    console = Console(consul=True, access=AccessSettings(mode="enforce"))
+    own, other = (call(console, "tokens/create", id=name, right="none", write_keys=["db/"])["token"] for name in "ab")
+    session = consul_lock(console, "db/leader", own)
+    consul_lock(console, "pay/leader")
+    console.cookies["artemis-token"] = other
+    page = console.get("locks")
+    assert (page.rows("Key", ""), "patroni" in page.text) == ([("db/leader", "")], False)
+    assert "pay/leader" not in console.get("locks", 403, prefix="pay/").text
+    form = {"key": "db/leader", "session": session, "force": "on"}
+    assert "another token has created" in console.post("release-lock", form).text
+    assert entry(console, "db/leader").session_id == session
+    console.cookies["artemis-token"] = own
+    console.confirm("release-lock", console.get(console.get("locks").link("release-lock")), force="on")
+    assert entry(console, "db/leader").session_id is None
+
+
+@pytest.mark.parametrize(("field", "home"), [("read_keys", "keys"), ("write_keys", "keys"), ("locks", "locks")])
+def test_a_token_for_keys_or_locks_starts_at_their_page(field, home):
+    console = Console(access=AccessSettings(mode="enforce"))
+    secret = call(console, "tokens/create", id="a", right="none", **{field: ["db/"]})["token"]
+    for wanted, shown in ("", home), ("services", home), ("locks?prefix=db/", "locks?prefix=db%2F"):
+        assert console.post("log-in", {"token": secret, "next": wanted}).headers["location"] == shown
+    assert console.api.get("/ui/", cookie=f"artemis-token={secret}").headers["location"] == home
+    console.cookies["artemis-token"] = secret
+    console.get(home)
+
+
 # Primaries
 
 
@@ -231,9 +308,36 @@ def test_a_conflict_changes_nothing_and_keeps_the_draft():
     response = editor.save("mine")
     assert (response.status_code, entry(console, "k").value) == (409, b"theirs")
     again = Editor(console, response)
-    assert "Current value theirs" in again.page.text
+    assert "Changes since you opened it" in again.page.text
+    assert "- old + theirs" in again.page.text
     follow(console, again.save())
     assert (entry(console, "k").value, entry(console, "k").flags) == (b"mine", 7)
+
+
+def test_a_draft_outlives_its_login_and_is_never_submitted_by_the_next():
+    console = Console(access=AccessSettings(mode="enforce"))
+    secret = console.cookies["artemis-token"] = ADMIN["authorization"].removeprefix("Bearer ")
+    put(console, "k", b"old")
+    editor, draft = Editor(console, key="k"), "\n" * (KEY_VALUE_BYTES_MAX - 1) + "x"
+    console.cookies.clear()
+    assert 'name="value"' not in editor.save(draft, {"sec-fetch-site": "cross-site"}).text
+    carried = hidden_fields(Elements(editor.save(draft).text))
+
+    def send(page, typed, **headers):
+        body = "".join(f"{name}={value}\r\n" for name, value in {"secret": typed, **carried}.items())
+        return console.send(page, body.encode(), **{"content-type": "text/plain", **headers})
+
+    wrong = send("log-in?form=edit-key", "artemis_wrong")
+    assert (wrong.status_code, "artemis_wrong" in wrong.text) == (401, False)
+    assert hidden_fields(Elements(wrong.text)) == carried
+    accepted = send("log-in?form=edit-key", secret)
+    assert (accepted.status_code, accepted.headers["location"]) == (307, "resume?form=edit-key")
+    console.cookies["artemis-token"] = secret
+    assert send("resume?form=edit-key", secret, **{"sec-fetch-site": "cross-site"}).status_code == 403
+    resumed = send("resume?form=edit-key", secret)
+    assert (secret in resumed.text, entry(console, "k").value) == (False, b"old")
+    follow(console, Editor(console, resumed).save())
+    assert entry(console, "k").value == draft.encode()
 
 
 def test_a_deleted_key_is_not_brought_back_unasked():
@@ -319,6 +423,28 @@ def test_names_and_values_stay_text(hostile):
         assert [each["src"][:7] for tag, each in page.found if tag in ("script", "img")] == ["static/"] * 3
 
 
+@pytest.mark.parametrize(
+    ("page", "query"),
+    [
+        ("services", {"health": "odd", "zone": "typed"}),
+        ("service", {"id": "orders", "health": "odd", "zone": "typed"}),
+        ("find", {"health": "odd", "text": "typed"}),
+        ("machines", {"sort": "odd", "text": "typed"}),
+        ("checks", {"verdict": "odd", "text": "typed"}),
+        ("history", {"since": "noon", "actor": "typed"}),
+        ("outages", {"until": "noon", "service": "typed"}),
+        ("locks", {"before": "odd", "prefix": "typed"}),
+        ("keys", {"history": "1", "before": "odd", "prefix": "typed"}),
+    ],
+)
+def test_a_refused_filter_is_shown_in_its_form(page, query):
+    console = Console()
+    console.register()
+    found = [attributes for _, attributes in console.get(page, 400, **query).found]
+    assert [each for each in found if each.get("id") == "failure"]
+    assert [each for each in found if each.get("value") == "typed"]
+
+
 def test_the_footers_name_commands_and_requests_that_work(hostile):
     console, pages = hostile
     for name, query in pages:
@@ -350,7 +476,7 @@ def test_the_pages_show_and_do_only_what_the_token_covers():
     assert "Saved." in follow(console, Editor(console, key="shop/rw/b").save("new")).text
     locks = console.get("locks")
     assert locks.column("Lock") == ["pay/c"]
-    assert "shop/" not in locks.text
+    assert "shop/a" not in locks.text
     assert console.post("revoke", hidden_fields(console.get(locks.link("revoke?")))).status_code == 403
     console.get("primaries", 403)
 
@@ -369,8 +495,15 @@ def test_a_deleted_key_is_found_compared_and_restored_but_never_over_a_newer_val
     assert "Restored." in follow(console, console.post("key-version", hidden_fields(deletion))).text
     assert (entry(console, "a/k").value, entry(console, "a/k").flags) == (b"same\nlimit = 2\n", 7)
     put(console, "a/k", b"newer")
-    assert "Nothing was restored" in follow(console, console.post("key-version", hidden_fields(deletion))).text
+    refused = console.confirm("key-version", deletion, 409, overwrite="on")
+    assert "Nothing was restored: the key has changed" in refused.text
+    assert "- same - limit = 2 + newer" in refused.text
+    assert "confirm that the later changes are erased" in console.confirm("key-version", refused, 409).text
     assert entry(console, "a/k").value == b"newer"
+    assert "Restored." in console.confirm("key-version", refused, overwrite="on").text
+    assert (
+        "Later changes" not in console.get("key-version", key="a/k", revision=change.hidden_fields()["revision"]).text
+    )
 
 
 def test_a_folder_is_restored_from_its_history_but_never_beyond_what_the_preview_showed():
@@ -385,9 +518,9 @@ def test_a_folder_is_restored_from_its_history_but_never_beyond_what_the_preview
         ["a/k", "a/new"],
         ["gets its earlier value", "is deleted"],
     )
-    put(console, "a/later", b"")
-    assert "the preview was out of date" in console.post("restore-keys", hidden_fields(preview)).text
-    assert entry(console, "a/k").value == b"wrong"
+    put(console, "a/k", b"corrected")  # the same key and writer, so the preview looks the same
+    assert "a change of 'a/k' that came after its preview" in console.confirm("restore-keys", preview, 409).text
+    assert entry(console, "a/k").value == b"corrected"
     assert "Restored." in follow(console, console.post("restore-keys", hidden_fields(console.get(before_mistake)))).text
     assert (console.get("keys", prefix="a/").column("Key"), entry(console, "a/k").value) == (["k"], b"good")
     assert "Nothing to restore" in console.get(before_mistake).text

@@ -32,6 +32,15 @@ def create(console, name, right="read", **fields):
     return secret
 
 
+def replacement(console, name, right="read"):
+    """The form as it is sent with the choice to replace the token ``name``."""
+    form = {"name": name, "right": right}
+    response = console.post("new-token", form)
+    assert (response.status_code, "artemis_" in response.text) == (409, False)
+    (choice,) = [each for _, each in Elements(response.text).found if each.get("name") == "replace"]
+    return {**form, "replace": choice["value"]}
+
+
 def works(console, secret):
     return console.api.get("/api/services", authorization=f"Bearer {secret}").status_code == 200
 
@@ -60,17 +69,30 @@ def test_a_secret_is_shown_once_and_its_token_works_until_it_is_revoked(console,
     assert "Nothing changed." in console.confirm("revoke-token", preview).text
 
 
-def test_a_token_is_replaced_only_on_request(console):
+def test_a_token_is_replaced_only_on_request_and_only_once(console):
     first = create(console, "shop")
-    again = console.post("new-token", {"name": "shop", "right": "read"})  # as when the result is reloaded
-    assert (again.status_code, "artemis_" in again.text, works(console, first)) == (409, False, True)
-    second = create(console, "shop", replace="shop")
+    form = replacement(console, "shop", "operate")
+    assert works(console, first)
+    second = create(console, **form)
+    assert console.post("new-token", form).status_code == 409  # as when the result is reloaded
     assert (works(console, first), works(console, second)) == (False, True)
+
+
+@pytest.mark.parametrize(("field", "name"), [("services", "shop-, cart-"), ("exact_services", "shop-*")])
+def test_the_api_takes_a_list_or_pattern_as_one_name_only_on_purpose(console, field, name):
+    def call(path, **body):
+        return console.api.post(f"/api/tokens/{path}", {"id": "shop", **body}, **ADMIN)
+
+    refused = call("create", right="register", **{field: [name]})
+    assert (refused.status_code, "not a list or a pattern" in refused.text) == (400, True)
+    assert call("create", right="register", force=True, **{field: [name]}).status_code == 200
+    assert call("update", **{field: [name, "pay-"]}).status_code == 200  # it is stored already
+    assert call("update", **{field: [name, "a,b"]}).status_code == 400
 
 
 def test_whoever_replaces_their_own_token_sees_the_new_secret(console):
     console.cookies["artemis-token"] = create(console, "ann", "admin")
-    assert works(console, create(console, "ann", "admin", replace="ann"))
+    assert works(console, create(console, **replacement(console, "ann", "admin")))
 
 
 @pytest.mark.sample(1)
@@ -85,6 +107,7 @@ def test_whoever_replaces_their_own_token_sees_the_new_secret(console):
         ({"read_keys": "a/\nconfig/pay"}, "write 'config/pay*'"),
         ({"locks": "a/, b/"}, "looks like a list"),
         ({"right": "register", "exact_services": "pay*"}, "looks like a list or a pattern"),
+        ({"right": "register", "services": "shop-, cart-"}, "looks like a list"),
         ({"days": "0"}, "days"),
         ({"days": "soon"}, "days: must be a number"),
     ],
@@ -93,7 +116,7 @@ def test_a_wrong_field_is_named_and_the_input_is_kept(console, fields, problem):
     form = {"name": "shop", "right": "read", **fields}
     response = console.post("new-token", form)
     assert response.status_code == 400
-    assert problem in Elements(re.search(r'role="alert">([^<]*)</p>\s*<form', response.text)[1]).text
+    assert problem in Elements(re.search(r'id="failure"[^>]*>([^<]*)</p>', response.text)[1]).text
     assert form["name"] in [each.get("value") for _, each in Elements(response.text).found]
     assert not len(console.node.registry.tokens)
 
