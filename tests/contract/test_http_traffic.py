@@ -71,6 +71,7 @@ def test_each_target_goes_out_and_returns(target: dict[str, Any], summary: str, 
     assert in_traffic in ([], [len(left)])
     told = done(api.post("/api/bring-back", {**target, **ANN, "dry_run": True}).json())
     assert listed(api) == left
+    assert [(each["by"], each["reason"]) for each in told.pop("existing")] == [(ANN["by"], ANN["reason"])]
     assert done(api.post("/api/bring-back", {**target, **ANN}).json()) == told
     assert listed(api) == ["a", "b", "c", "d"]
 

@@ -248,7 +248,8 @@ class KeyService:
         ranges = tuple(self._readable(principal, Topic("prefix", prefix), partial))
         keys, slicer = self._node.registry.keys, Slicer()
         first: list[KeyInfo] = []
-        for each in [session_id] if session_id else list(keys.of_session):
+        session_ids = [session_id] if session_id else list(keys.of_session)
+        for each in session_ids:
             names = keys.of_session.get(each, ())
             entries = [keys.by_name[name] for name in names if name > after and name.startswith(ranges)]
             first += [self._describe(principal, entry, value=values) for entry in entries if entry.locked or not locked]
