@@ -44,6 +44,7 @@ ACTIONS: Mapping[str, str] = {
     "disable-primary": "The cluster no longer chooses a primary.",
     "lead": "Leadership transferred.",
     "revoke": "Revoked. The lock passes on when the holder releases it or its deadline has passed.",
+    "release-lock": "The session was destroyed. Its holder may still be working.",
     "move-primary": "The move was requested.",
     "edit-key": "Saved.",
     "delete-key": "Deleted.",
@@ -61,7 +62,6 @@ CAVEATS: Mapping[str, str] = {
     "canary-empty": "The share was set, but a group has no available instance. Its requests go to the others.",
     "canary-none-available": "Done. The service now has no available instance.",
     "forced": "Revoked by force. The former holder may still be working.",
-    "not-restored": "Nothing was restored: the key has changed since you opened its version.",
     "key-changed": "Nothing was deleted: the key has changed since you opened it.",
 }
 """Messages that replace the one in ``ACTIONS`` if the API warns, by warning code. The first that applies is shown."""
@@ -100,7 +100,8 @@ async def preview_action(api: ApiClient, action: str, query: Form) -> PageConten
     # Leave the counts out of a whole zone's fingerprint: they change constantly, so the preview would always be
     # outdated when the operator confirms.
     counts = [] if _is_whole_zone(query) else [(row["changed"], row["available"]) for row in effect["services"]]
-    fields["previewed"] = fingerprint(counts, effect["needs_confirmation"])
+    ended = [each["text"] for each in effect["warnings"] if each["code"] == "ended"]  # the pull-outs that it ends
+    fields["previewed"] = fingerprint(counts, effect["needs_confirmation"], ended)
     if action == "bring-back" and query.get("instance"):
         fields["others"] = await _other_pull_outs(api, query)
     return PageContent(fields, command)

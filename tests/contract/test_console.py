@@ -271,7 +271,7 @@ def test_a_token_is_kept_in_a_cookie_that_only_the_console_gets() -> None:
 def test_after_log_in_the_form_is_there_again() -> None:
     console = Console(access=AccessSettings(mode="enforce"))
     form = "/ui/unregister?service=orders&instance=a"
-    refused = Elements(console.post("unregister", {"service": "orders"}, referer=f"http://node.test{form}").text)
+    refused = console.get(form.removeprefix("/ui/"), 401)
     wrong = Elements(console.post("log-in", {"token": "wrong", "next": form}, referer="http://node.test/ui/x").text)
     for page in (refused, wrong):
         assert {"type": "hidden", "name": "next", "value": form.removeprefix("/ui/")} in [

@@ -32,7 +32,7 @@ ALL_NAMES = {"locks": [""], "write_keys": [""]}
 TOKENS = {
     "owner": {"services": ["Orders", "billing", "shop", "web", "db", "copied", "_consul-nodes"], **ALL_NAMES},
     # The prefix "*" is no pattern, and must not match the failover policy of all services.
-    "outsider": {"services": ["orders-", "*"], "force": True, **ALL_NAMES},
+    "outsider": {"services": ["orders-", "*"], **ALL_NAMES},
     "orders": {"services": ["orders"]},
 }
 DEBUG = Write("GET", "/api/status/debug")

@@ -101,7 +101,7 @@ def test_keys_are_edited_without_altering_them_and_a_lock_is_revoked(refused: Pa
     page.get_by_label("Value").fill("mine")
     call("keys/put", key=key, value=b64encode(b"theirs").decode())
     page.get_by_role("button", name="Save").click()
-    expect(page.locator("pre")).to_have_text("theirs")
+    expect(page.locator("ins")).to_have_text("+ theirs")
     expect(page.get_by_label("Value")).to_have_value("mine")
 
     page.goto(f"{here}/ui/locks?name={service}")
