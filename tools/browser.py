@@ -18,7 +18,7 @@ PROGRAMS = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stab
 QUIET = ("--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync")
 """Flags that keep Chromium from contacting Google's servers."""
 
-REFUSED = re.compile(r"the server responded with a status of 4\d\d|Status Error Code 4\d\d")
+REFUSED = re.compile(r"the server responded with a status of 4\d\d")
 
 Theme = Literal["light", "dark"]
 

@@ -149,7 +149,8 @@ async def history(api: ApiClient, query: QueryParams) -> PageContent:
     params = {**filters, "before": query.get("before") or None, "include": None if "only" in filters else "all"}
     if params.pop("only", None):
         params.pop("key_text", None)
-    flags = ("actor", "since", "until", "before", "include", "key_text")
+    params["by"] = params.pop("actor", None)  # any name in the column By
+    flags = ("by", "since", "until", "before", "include", "key_text")
     options = [f"--{name.replace('_', '-')}={params[name]}" for name in flags if params.get(name)]
     command = command_line("history", filters.get("service", ""), filters.get("instance", ""), options=options)
     since_ms = start_of_second("since", filters["since"]) if "since" in filters else 0

@@ -31,6 +31,7 @@ OPERATIONS: Mapping[str, Operation] = {
     "disable-primary": coordination.DISABLE_PRIMARY,
     "move-primary": coordination.MOVE_PRIMARY,
     "revoke": coordination.REVOKE_LOCK,
+    "release-lock": coordination.CLOSE_SESSION,
     "edit-key": coordination.PUT_KEY,
     "delete-key": coordination.DELETE_KEYS,
     "key-version": coordination.PUT_KEY,

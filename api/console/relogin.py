@@ -36,7 +36,8 @@ def redirect_once(request: Request, url: str) -> Response | None:
     Returns None for other requests: a script could not follow the redirect, and a form would silently lose its input.
     """
     is_navigation = request.method == "GET" and request.headers.get("sec-fetch-mode", "navigate") == "navigate"
-    if not is_navigation or "hx-request" in request.headers or REDIRECTED_COOKIE in request.cookies:
+    # Without TLS, browsers send no Sec-Fetch-Mode, so the console's script also names itself.
+    if not is_navigation or "x-requested-with" in request.headers or REDIRECTED_COOKIE in request.cookies:
         return None
     response = RedirectResponse(url, HTTPStatus.SEE_OTHER, {"cache-control": "no-store"})
     response.set_cookie(REDIRECTED_COOKIE, "1", REDIRECTED_SECONDS, path=None, httponly=True, samesite="lax")

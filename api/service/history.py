@@ -30,9 +30,11 @@ class EventFilter(NamedTuple):
 
     until_ms: int | None = None
     actor: str = ""
-    """The name of a token, a subject, an author or an IP address."""
+    """The name of a token, or a subject. The node has verified both."""
     before: Position | None = None
     """The oldest event of the previous page."""
+    by: str = ""
+    """Like ``actor``, but also an author whom the caller has named, or the caller's IP address."""
 
     def matches(self, position: Position, at_ms: int, actor: Actor | None, *names: str | None) -> bool:
         """``names``: what else names the author of the event, which is its ``by`` and its ``address``."""
@@ -40,9 +42,9 @@ class EventFilter(NamedTuple):
             return False
         if self.until_ms is not None and at_ms > self.until_ms:
             return False
-        if not self.actor or self.actor in names:
-            return True
-        return actor is not None and (actor.matches(self.actor) or self.actor == actor.token)
+        if self.actor and not (actor and actor.matches(self.actor)):
+            return False
+        return not self.by or self.by in names or bool(actor and (actor.matches(self.by) or self.by == actor.token))
 
 
 def format_position(position: Position | None) -> str | UnsetType:

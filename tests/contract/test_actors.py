@@ -102,11 +102,8 @@ def test_a_claimed_name_is_only_a_note():
     )
     (event,) = shop.get("history", actor="shop", collapse="true")["events"]
     assert (event["by"], event["actor"], event["instances"]) == ("admin", {"token": "shop"}, 1)
-    found = shop.get("history", actor="admin")["events"]  # the filter finds the note, but the actor is the real one
-    assert {(each["event"], each["actor"]["token"]) for each in found} == {
-        ("registered", "admin"),
-        ("pull-out", "shop"),
-    }
+    assert {each["event"] for each in shop.get("history", actor="admin")["events"]} == {"registered"}
+    assert {each["actor"]["token"] for each in shop.get("history", by="admin")["events"]} == {"admin", "shop"}
     assert shop.get("traffic")["out"][0]["orders"][0]["actor"] == {"token": "shop"}
     assert "by admin (token shop) at" in shop.get("why", service="orders", instance="a")["reasons"][0]["text"]
 
@@ -155,8 +152,10 @@ def test_pages_and_filters_agree_with_the_whole_history(seed, log_format, collap
         ({"since": at_ms}, [each for each in whole if each["at"] >= at_ms]),
         ({"actor": "cart"}, of_ann),
         ({"actor": ANN.subject}, of_ann),
-        ({"actor": "claimed"}, [each for each in whole if each.get("by") == "claimed"]),
-        ({"actor": "claim"}, []),
+        ({"actor": "claimed"}, []),
+        ({"by": "claimed"}, [each for each in whole if each.get("by") == "claimed"]),
+        ({"by": ANN.subject}, of_ann),
+        ({"by": "claim"}, []),
     ):
         found = pages(caller, "history", limit=rng.randint(2, 9), collapse=collapse, **query)
         assert [event for page in found for event in page] == expected, query

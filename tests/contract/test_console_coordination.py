@@ -461,6 +461,8 @@ def test_the_pages_show_and_do_only_what_the_token_covers():
         put(console, name, b"value of " + name.encode())
         acquire(console, name, "worker")
     console.get("keys", 401)
+    console.cookies["artemis-token"] = ADMIN["authorization"].removeprefix("Bearer ")
+    revocation = console.get("locks", name="pay/c").link("revoke?")
     console.cookies["artemis-token"] = console.token("operate")
     assert "value of" not in console.get("keys", 403, key="shop/a").text
     console.get("locks", 403)
@@ -477,7 +479,11 @@ def test_the_pages_show_and_do_only_what_the_token_covers():
     locks = console.get("locks")
     assert locks.column("Lock") == ["pay/c"]
     assert "shop/a" not in locks.text
-    assert console.post("revoke", hidden_fields(console.get(locks.link("revoke?")))).status_code == 403
+    for prefix, offered in (("shop/", {"keys"}), ("shop/rw/", {"keys", "edit-key", "delete-key"})):
+        links = console.get("keys", prefix=prefix).links()
+        assert {link.partition("?")[0] for link in links if "?key=" in link} == offered
+    assert not [link for link in locks.links() if link.startswith("revoke?")]
+    assert console.post("revoke", hidden_fields(console.get(revocation))).status_code == 403
     console.get("primaries", 403)
 
     console.cookies["artemis-token"] = ADMIN["authorization"].removeprefix("Bearer ")

@@ -78,18 +78,6 @@ def test_a_token_is_replaced_only_on_request_and_only_once(console):
     assert (works(console, first), works(console, second)) == (False, True)
 
 
-@pytest.mark.parametrize(("field", "name"), [("services", "shop-, cart-"), ("exact_services", "shop-*")])
-def test_the_api_takes_a_list_or_pattern_as_one_name_only_on_purpose(console, field, name):
-    def call(path, **body):
-        return console.api.post(f"/api/tokens/{path}", {"id": "shop", **body}, **ADMIN)
-
-    refused = call("create", right="register", **{field: [name]})
-    assert (refused.status_code, "not a list or a pattern" in refused.text) == (400, True)
-    assert call("create", right="register", force=True, **{field: [name]}).status_code == 200
-    assert call("update", **{field: [name, "pay-"]}).status_code == 200  # it is stored already
-    assert call("update", **{field: [name, "a,b"]}).status_code == 400
-
-
 def test_whoever_replaces_their_own_token_sees_the_new_secret(console):
     console.cookies["artemis-token"] = create(console, "ann", "admin")
     assert works(console, create(console, **replacement(console, "ann", "admin")))

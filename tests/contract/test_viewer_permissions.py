@@ -109,7 +109,7 @@ def test_an_unknown_issuer_is_named_in_full(site):
         ("GET", {"cookie": "_oauth2_proxy_0=x"}, 303, False),
         ("GET", {"cookie": "_oauth2_proxy=x; artemis-token=deleted"}, 303, False),
         ("GET", {"cookie": "_oauth2_proxy=x; artemis-relogin=1"}, 401, True),
-        ("GET", {"cookie": "_oauth2_proxy=x", "hx-request": "true"}, 401, True),
+        ("GET", {"cookie": "_oauth2_proxy=x", "x-requested-with": "fetch"}, 401, True),
         ("POST", {"cookie": "_oauth2_proxy=x"}, 401, True),
         ("GET", {}, 401, False),
     ],

@@ -44,10 +44,7 @@ UNTIL = click.option(
     help="Only events up to this time (2026-03-02T09:14), or at least this old (2h).",
 )
 ACTOR = click.option(
-    "--actor",
-    metavar="NAME",
-    type=not_blank,
-    help="Only changes by this token, JWT subject, author (--by) or IP address.",
+    "--actor", metavar="NAME", type=not_blank, help="Only changes by this token, or by this JWT subject."
 )
 BEFORE = click.option(
     "--before", metavar="CURSOR", help="Show the next page. Use the cursor that the previous page printed."
@@ -90,6 +87,9 @@ def actor_text(actor: Mapping[str, str] | None) -> str | None:
 )
 @UNTIL
 @ACTOR
+@click.option(
+    "--by", metavar="NAME", type=not_blank, help="Like --actor, but NAME may also be a stated author or an IP address."
+)
 @BEFORE
 @click.option("--limit", type=click.IntRange(1, 1000), default=100, show_default=True, help="Maximum number of events.")
 @click.option(

@@ -71,7 +71,7 @@
     isDue = false;
     try {
       const signal = AbortSignal.any([own.signal, AbortSignal.timeout(UPDATE_TIMEOUT_MS)]);
-      const response = await fetch(location.href, { signal });
+      const response = await fetch(location.href, { signal, headers: { "X-Requested-With": "fetch" } });
       // The token has expired: show the login page rather than stale data.
       if (response.status === 401) return location.reload();
       const fresh = new DOMParser().parseFromString(await response.text(), "text/html").getElementById("page");

@@ -1,4 +1,4 @@
-// The behaviour of forms that write, and of filters that the node refuses.
+// The behaviour of forms that write.
 "use strict";
 {
   // A browser may keep the page in memory for its Back button, even with Cache-Control: no-store.
@@ -84,14 +84,5 @@
     }
     format.dataset.current = format.value;
     complain(format.parentElement, problem);
-  });
-
-  // A filter that searches while the user types ignores an error response, and would keep showing the former rows.
-  document.addEventListener("htmx:afterRequest", ({ target: form, detail: { xhr } }) => {
-    if (!form.matches("form") || !xhr.status) return;
-    document.getElementById("failure")?.remove();
-    const response = xhr.status >= 400 ? new DOMParser().parseFromString(xhr.responseText, "text/html") : null;
-    const failure = response?.getElementById("failure");
-    if (failure) form.before(failure);
   });
 }

@@ -48,8 +48,8 @@ _OMITTED_IF_NONE = ("actor", "detail", "port", "serving", "url", "service_id")
 
 async def history(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List what happened, newest first."""
-    names = ("service", "instance", "since", "until", "actor", "before", "limit", "collapse", "include", "key-text")
-    given = read_parameters(request.query, (*names, *READ_PARAMETERS))
+    filters = ("service", "instance", "since", "until", "actor", "by", "key-text")
+    given = read_parameters(request.query, (*filters, "before", "limit", "collapse", "include", *READ_PARAMETERS))
     if "instance" in given and not given.get("service"):
         raise bad_request("service: is required with instance")
     since_ms, until_ms = _read_times(given)
@@ -71,7 +71,7 @@ async def history(deps: Dependencies, request: DialectRequest) -> ApiResponse:
         since_ms=since_ms,
         limit=limit,
         collapse=collapse,
-        filter=EventFilter(until_ms, given.get("actor", ""), before),
+        filter=EventFilter(until_ms, given.get("actor", ""), before, given.get("by", "")),
         scope=deps.layer.discovery.read_scope(request.principal, service_id),
         optional_categories=included & ~forbidden,
         key_prefixes=key_prefixes,

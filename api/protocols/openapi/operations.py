@@ -318,6 +318,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 "history:since",
                 "until",
                 "actor",
+                "history:by",
                 "before",
                 "limit",
                 "collapse",

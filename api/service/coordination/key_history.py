@@ -42,7 +42,7 @@ async def read_history(
     slicer = Slicer()
     for write, position, key, size in _newest_first(registry, topic):
         is_selected = topic.covers(key) and key.startswith(readable)
-        if is_selected and wanted.matches((write.revision, position), write.at_ms, write.actor, write.address):
+        if is_selected and wanted.matches((write.revision, position), write.at_ms, write.actor):
             if len(found) == limit:
                 older = oldest
                 break

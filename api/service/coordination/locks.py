@@ -203,7 +203,7 @@ class LockService:
                 if not is_lock_readable(scope, event.lock):
                     continue
                 is_selected = topic.covers(event.lock) and event.lock.startswith(permitted)
-                if is_selected and wanted.matches((event.revision,), event.at_ms, event.actor, event.address):
+                if is_selected and wanted.matches((event.revision,), event.at_ms, event.actor):
                     if len(found) == limit:
                         return found[::-1], (found[-1].revision,)
                     actor = EventActor.of(event.actor)

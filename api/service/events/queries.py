@@ -67,6 +67,7 @@ class Selection(Struct, frozen=True, kw_only=True):
     excluded_flags: Flag
     required_flag: Flag
     actor: str
+    """A name that the event must contain."""
     since_ms: int
     until_ms: int
     before: tuple[int, ...] | None

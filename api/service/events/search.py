@@ -121,7 +121,7 @@ class _Search:
             categories=matcher.categories,
             excluded_flags=matcher.excluded_flags,
             required_flag=query.required_flag,
-            actor=query.filter.actor,
+            actor=query.filter.actor or query.filter.by,
             since_ms=query.since_ms,
             until_ms=query.until_ms,
             before=None if before is None else tuple([min(number, INT64_MAX) for number in before]),
