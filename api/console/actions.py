@@ -62,6 +62,7 @@ CAVEATS: Mapping[str, str] = {
     "canary-empty": "The share was set, but a group has no available instance. Its requests go to the others.",
     "canary-none-available": "Done. The service now has no available instance.",
     "forced": "Revoked by force. The former holder may still be working.",
+    "key-has-value": "The key already has this value.",
     "key-changed": "Nothing was deleted: the key has changed since you opened it.",
 }
 """Messages that replace the one in ``ACTIONS`` if the API warns, by warning code. The first that applies is shown."""

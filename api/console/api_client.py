@@ -62,6 +62,7 @@ class ApiClient:
         self._headers += credentials
         self._min_revision = min_revision
         self._consistency = [STALE]
+        self.has_tried_write = False
 
     def admin_token_id(self) -> str | None:
         """Return the id of the viewer's token, if it has the ``admin`` permission."""
@@ -104,6 +105,7 @@ class ApiClient:
 
     async def write(self, path: str, body: Mapping[str, object]) -> ApiResult:
         """POST to ``/api/<path>``. Later reads see its result."""
+        self.has_tried_write = True
         result = await self._request("POST", path, [JSON], body=orjson.dumps(body))
         self._min_revision = str(result.revision)
         return result

@@ -128,7 +128,11 @@ async def _resume_key(_api: ApiClient, form: Form) -> PageContent:
         "flags": number_field(form, "flags"),
         "session": form.get("session"),
     }
-    return _editor(form.get("key", ""), version, {"text": form["value"], "encoding": form.get("encoding", "")})
+    key, draft = form.get("key", ""), {"text": form["value"], "encoding": form.get("encoding", "")}
+    # ``taken``: the name of a new key was in use. The version belongs to that key, not to a corrected name.
+    if form.get("taken", key) != key:
+        return _editor(key, _version_of(None), draft)
+    return _editor(key, version, draft, is_taken="taken" in form)
 
 
 async def _submit_key(api: ApiClient, form: Form) -> str | FormResponse:
@@ -145,13 +149,17 @@ async def _submit_key(api: ApiClient, form: Form) -> str | FormResponse:
     if result.content["succeeded"]:
         return build_url("keys", key=key, seen=result.revision, done="edit-key")
     current = await _entry(api, key)
+    if current is not None and current["value"] == value:  # for example, after a save whose outcome was unknown
+        return build_url("keys", key=key, seen=result.revision, done="key-has-value")
     conflict: Row = {"current": current, "writes": await writes_after(api, key, version["revision"])}
+    is_taken = current is not None and (not version["revision"] or editor.get("is_taken"))
     if current is not None:
         # Compare with the version that was opened, so that the draft's own changes do not hide the colleague's.
         opened = (await state_at(api, key, version["revision"]))["entry"] if version["revision"] else None
         conflict["is_since_opened"] = opened is not None
         conflict["difference"] = await values.compare(value if opened is None else opened["value"], current["value"])
-    return FormResponse(HTTPStatus.CONFLICT, _editor(key, _version_of(current), draft, conflict=conflict))
+    shown = _editor(key, _version_of(current), draft, conflict=conflict, is_taken=is_taken)
+    return FormResponse(HTTPStatus.CONFLICT, shown)
 
 
 def _editor(key: str, version: Row, draft: Row, **notes: object) -> PageContent:
@@ -175,8 +183,12 @@ async def delete_key(api: ApiClient, query: Form) -> PageContent:
 
 
 async def _submit_delete(api: ApiClient, form: Form) -> str:
-    key = form.get("key", "")
-    result = await api.write("keys/delete", {"key": key, "expected_revision": number_field(form, "revision")})
+    key, revision = required_field(form, "key"), number_field(form, "revision")
+    api.require_current()
+    entry = await _entry(api, key)
+    if entry is not None and entry["revision"] == revision and "lock_index" in entry and "force" not in form:
+        raise ConsoleError(HTTPStatus.BAD_REQUEST, "Nothing was changed. Select Force to confirm.")
+    result = await api.write("keys/delete", {"key": key, "expected_revision": revision})
     if not result.content["succeeded"]:
         return build_url("keys", key=key, seen=result.revision, done="key-changed")
     return build_url("keys", prefix=folder_of(key) or None, seen=result.revision, done="delete-key")

@@ -28,18 +28,20 @@ async def key_version(api: ApiClient, query: Form) -> PageContent:
     fields = {"key": key, "event": events[0], "before": before, "after": after, "current": current}
     if before["entry"] and after["entry"]:
         fields["difference"] = await values.compare(before["entry"]["value"], after["entry"]["value"])
-    if _has_changed_since(revision, after["entry"], current):
+    if _has_changed_since(events[0], after["entry"], current):
         # A restore would erase this, so the page shows it.
         later = fields["later"] = {"current": current, "writes": await writes_after(api, key, revision)}
-        if base := after["entry"] or before["entry"]:
+        if current and (base := after["entry"] or before["entry"]):
             later["difference"] = await values.compare(base["value"], current["value"])
             later["base"] = base["revision"]
     return PageContent(fields, command_line("kv get", key, options=[f"--revision={revision}"]))
 
 
-def _has_changed_since(revision: int, written: Row | None, current: Row | None) -> bool:
-    """Whether a key has other content than the write at ``revision`` gave it, which may be unknown."""
-    if current is None or current["revision"] == revision:
+def _has_changed_since(write: Row, written: Row | None, current: Row | None) -> bool:
+    """Whether a key has other content than ``write`` gave it, which may be unknown."""
+    if current is None:
+        return bool(write["type"] == "put")
+    if current["revision"] == write["revision"]:
         return False
     return written is None or (written["value"], written["flags"]) != (current["value"], current["flags"])
 
@@ -91,7 +93,7 @@ async def restore_keys(api: ApiClient, query: Form) -> PageContent:
     try:
         plan = await api.read("keys/preview-restore", prefix=prefix, **_target(to, api.now_ms))
     except ConsoleError as error:
-        if error.status not in (HTTPStatus.BAD_REQUEST, HTTPStatus.CONFLICT, HTTPStatus.GONE):
+        if error.status not in (HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN, HTTPStatus.CONFLICT, HTTPStatus.GONE):
             raise
         return PageContent({**fields, "problem": error.message})  # the form stays, for another target
     options = [f"--to={plan['to_revision']}", f"--unchanged-since={plan['revision']}"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from artemis.api.console.live import VIEW_PAGES
 from artemis.api.service import operations
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.guard import DENIALS, authorize_operation
@@ -14,6 +15,10 @@ from artemis.api.service.errors import Unauthenticated
 from artemis.api.service.operations import Operation
 
 OPERATIONS: Mapping[str, Operation] = {
+    "view": VIEW_PAGES,
+    "view-keys": coordination.LIST_KEYS,
+    "view-locks": coordination.LIST_LOCKS,
+    "view-tokens": operations.LIST_TOKENS,
     "pull-out": operations.PULL_OUT,
     "bring-back": operations.BRING_BACK,
     "unregister": operations.UNREGISTER,

@@ -329,9 +329,12 @@ class Console:
             return await self._submit(request, api, action, form)
         except ConsoleError as error:
             if error.status != HTTPStatus.UNAUTHORIZED:
+                failure = error.message
+                if error.status == HTTPStatus.SERVICE_UNAVAILABLE and not api.has_tried_write:
+                    failure = f"Nothing was changed: {failure}"
                 with suppress(ConsoleError):
                     # With a new client, whose reads need no quorum.
-                    body = await self._form(request, self._api(request), action, form, failure=error.message)
+                    body = await self._form(request, self._api(request), action, form, failure=failure)
                     return await self._respond(request, body, error.status)
             raise
 

@@ -25,7 +25,7 @@ from artemis.api.console.forms import (
     require_typed_name,
     required_field,
 )
-from artemis.api.service.identity.prefixes import looks_like_pattern, parse_prefix
+from artemis.api.service.identity.prefixes import SEPARATORS, looks_like_pattern, parse_prefix
 
 PREFIX_FIELDS = ("services", "read_services", "read_keys", "write_keys", "locks")
 
@@ -93,8 +93,10 @@ def _parse_line(field: str, line: str) -> str:
             value = parse_prefix(line, "the field for whole names" if field == "services" else "")
         except ValueError as exc:
             raise ConsoleError(HTTPStatus.BAD_REQUEST, f"{field}: {exc}.") from None
-    if looks_like_pattern(value):
-        advice = "Put each value on its own line. For a literal , or *, use artemis token create --force"
+    words = re.split(r"[\s;]+", line)
+    is_list_of_prefixes = len(words) > 1 and all(word.endswith(SEPARATORS) for word in words)
+    if is_list_of_prefixes or looks_like_pattern(value):
+        advice = "Put each value on its own line. If you mean it literally, use artemis token create --force"
         raise ConsoleError(HTTPStatus.BAD_REQUEST, f"{field}: {line!r} looks like a list or a pattern. {advice}.")
     return value
 

@@ -10,8 +10,10 @@ from __future__ import annotations
 import asyncio
 import re
 from base64 import b64decode, b64encode, encodebytes
+from bisect import bisect
 from collections import Counter
 from difflib import SequenceMatcher
+from itertools import accumulate
 from typing import Final, Literal, NamedTuple
 
 Encoding = Literal["lf", "crlf", "base64"]
@@ -21,8 +23,12 @@ PREVIEW_BYTES_MAX: Final = 16 * 1024
 COMPARED_LINES_MAX: Final = 2_000
 """Maximum number of lines compared, starting near the first difference. The time is quadratic in this number."""
 _CONTEXT_LINES: Final = 3
-_LINE = re.compile(rb"[^\n]{1,500}[\x80-\xbf]{0,3}\n?|\n")
-"""A line, or a piece of a long one that ends with a whole character."""
+_LINE_BYTES_MAX: Final = 500
+_LINE = re.compile(rb"[^\n]+\n?|\n")
+_WORD = re.compile(rb"(?:[^\n, ]{1,500}[\x80-\xbf]{0,3}[, ]{0,9}|[, ]{1,500})\n?")
+"""A piece of a long line. It ends after commas and spaces if it can, and always with a whole character."""
+_REMOVED_BYTES_MAX: Final = 8 * 1024
+"""How much of one run of removed lines is shown, so that there is room for the lines that replace them."""
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 """Control characters other than tab and line feed."""
 
@@ -74,12 +80,13 @@ async def compare(old_encoded: str, new_encoded: str) -> Difference:
 def difference(old_encoded: str, new_encoded: str) -> Difference:
     """Compare two values in base64 by lines."""
     old_value, new_value = b64decode(old_encoded), b64decode(new_encoded)
-    old, new = _LINE.findall(old_value), _LINE.findall(new_value)
-    differing = (number for number, (left, right) in enumerate(zip(old, new, strict=False)) if left != right)
-    start = max(0, next(differing, min(len(old), len(new))) - _CONTEXT_LINES)
-    end = start + COMPARED_LINES_MAX
-    is_truncated = old[end:] != new[end:]
-    old, new = old[start:end], new[start:end]
+    old, new = _lines_of(old_value), _lines_of(new_value)
+    equal_first = _count_equal(old, new)
+    equal_last = _count_equal(old[equal_first:][::-1], new[equal_first:][::-1])
+    start, omitted = max(0, equal_first - _CONTEXT_LINES), max(0, equal_last - _CONTEXT_LINES)
+    old, new = old[start : len(old) - omitted], new[start : len(new) - omitted]
+    is_truncated = max(len(old), len(new)) > COMPARED_LINES_MAX
+    old, new = old[:COMPARED_LINES_MAX], new[:COMPARED_LINES_MAX]
 
     # Tell ``SequenceMatcher`` to treat repeated lines as junk, because matching them can take cubic time.
     counts = Counter(new)
@@ -88,7 +95,11 @@ def difference(old_encoded: str, new_encoded: str) -> Difference:
         if marked:
             marked.append(("…", b""))
         for kind, old_start, old_end, new_start, new_end in group:
-            marked += [(" " if kind == "equal" else "-", line) for line in old[old_start:old_end]]
+            run = old[old_start:old_end]
+            shown_count = bisect(list(accumulate(map(len, run))), _REMOVED_BYTES_MAX)
+            marked += [(" " if kind == "equal" else "-", line) for line in run[:shown_count]]
+            if shown_count < len(run):
+                marked.append(("…", b"More is removed here."))
             if kind != "equal":
                 marked += [("+", line) for line in new[new_start:new_end]]
 
@@ -105,6 +116,20 @@ def difference(old_encoded: str, new_encoded: str) -> Difference:
     if old_value.endswith(b"\n") != new_value.endswith(b"\n"):
         lines.append(("…", "Only one of the values ends with a line break."))
     return Difference(lines, is_truncated)
+
+
+def _lines_of(value: bytes) -> list[bytes]:
+    """Split a value into lines, and long lines into words. Pieces of one length would all shift after an insertion."""
+    lines: list[bytes] = []
+    for line in _LINE.findall(value):
+        lines += _WORD.findall(line) if len(line) > _LINE_BYTES_MAX else [line]
+    return lines
+
+
+def _count_equal(old: list[bytes], new: list[bytes]) -> int:
+    """The number of lines before the first difference."""
+    differing = (number for number, (left, right) in enumerate(zip(old, new, strict=False)) if left != right)
+    return next(differing, min(len(old), len(new)))
 
 
 def _with_escapes(value: bytes) -> str:

@@ -47,6 +47,12 @@ class Viewer(NamedTuple):
         """
         return self.permissions.allow(action, name)
 
+    def may_open(self, page: str) -> bool:
+        """Whether to offer an entry of the navigation."""
+        if page == "locks":  # Consul's locks are keys
+            return self.may("view-locks") or self.may("view-keys")
+        return self.may(f"view-{page}" if page in ("keys", "tokens") else "view")
+
     @property
     def tokens(self) -> list[str]:
         """The names of the viewer's tokens."""

@@ -249,6 +249,12 @@ def test_without_a_quorum_everything_can_be_read_and_nothing_changed() -> None:
         assert "No quorum. Showing the local state of n1, about 1m old." in page.text
     asked = console.get("pull-out", service="orders", instance="a", region="lab")
     assert [attributes for tag, attributes in asked.found if tag == "button" and "disabled" in attributes]
+    assert "No quorum at " in asked.text  # a form does not update
+
+    # A form that was opened earlier comes back with its input, and can be submitted again.
+    refused = console.post("new-token", {"name": "shop", "right": "read"})
+    assert (refused.status_code, "Nothing was changed: service-unavailable" in refused.text) == (503, True)
+    assert "disabled" not in refused.text
 
 
 def test_a_token_is_kept_in_a_cookie_that_only_the_console_gets() -> None:

@@ -485,6 +485,9 @@ def test_the_pages_show_and_do_only_what_the_token_covers():
     assert not [link for link in locks.links() if link.startswith("revoke?")]
     assert console.post("revoke", hidden_fields(console.get(revocation))).status_code == 403
     console.get("primaries", 403)
+    assert {"keys", "locks"} == {"keys", "locks", "tokens", "services", "primaries"} & set(locks.links())
+    assert not [link for link in console.get("keys", key="shop/a").links() if link.startswith("key-version")]
+    assert "may not use 'shop/'" in console.get("restore-keys", prefix="shop/", to="1").text
 
     console.cookies["artemis-token"] = ADMIN["authorization"].removeprefix("Bearer ")
     assert "reads shop/*; writes shop/rw/*; locks pay/*" in console.get("tokens").column("Keys and locks")
@@ -570,3 +573,41 @@ def test_a_difference_is_bounded_and_marks_lines_exactly_if_the_values_differ(ol
     lines = values.difference(b64encode(old).decode(), b64encode(new).decode()).lines
     assert any(mark in "+-" for mark, _ in lines) == (old != new)
     assert len(lines) <= 2 * values.COMPARED_LINES_MAX + 1
+
+
+@pytest.mark.parametrize("separator", [",", " ", "\n", ""])
+@given(count=st.integers(1, 9_000), place=st.floats(0, 1))
+def test_a_difference_shows_an_insertion_however_long_the_lines_are(separator, count, place):
+    old = [f'"k{number}":{number % 7}' for number in range(count)]
+    new = [*old[: int(place * count)], "§", *old[int(place * count) :]]
+    found = values.difference(*(b64encode(separator.join(items).encode()).decode() for items in (old, new)))
+    assert any(mark == "+" and "§" in line for mark, line in found.lines)
+    if separator:
+        assert not found.is_truncated
+        assert sum(len(line) for _, line in found.lines) < 1_100
+
+
+def test_restoring_a_version_asks_before_it_reverts_a_later_deletion():
+    console = Console()
+    put(console, "a/k", b"1")
+    put(console, "a/k", b"2")
+    call(console, "keys/delete", key="a/k")
+    deletion, change, _ = [
+        console.get(link) for link in console.get("keys", key="a/k").links() if "key-version" in link
+    ]
+    assert ("was deleted since this write" in change.text, "Later changes" in deletion.text) == (True, False)
+    assert "confirm that the later changes are erased" in console.confirm("key-version", change, 409).text
+    assert "Restored." in console.confirm("key-version", change, overwrite="on").text
+
+
+def test_a_new_key_whose_name_is_taken_can_get_another_name_or_replace_the_value():
+    console = Console()
+    put(console, "a/k", b"theirs")
+    editor = Editor(console)
+    assert "already has this value" in follow(console, editor.save("theirs", key="a/k")).text
+    editor = Editor(console, editor.save("mine", key="a/k"))
+    assert "this key exists" in editor.page.text
+    assert "key" not in editor.fields  # it is not hidden
+    for key, values_after in ("a/other", (b"theirs", b"mine")), ("a/k", (b"mine", b"mine")):
+        assert "Saved." in follow(console, editor.save(key=key)).text
+        assert (entry(console, "a/k").value, entry(console, "a/other").value) == values_after

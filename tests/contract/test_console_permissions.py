@@ -38,7 +38,7 @@ def offered(console, page, **query):
 
 
 def test_each_action_has_an_operation():
-    assert OPERATIONS.keys() == ACTIONS.keys()
+    assert {name for name in OPERATIONS if not name.startswith("view")} == ACTIONS.keys()
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,10 @@
   // A browser may keep the page in memory for its Back button, even with Cache-Control: no-store.
   addEventListener("pagehide", () => document.getElementById("secret")?.replaceChildren("The secret was shown once."));
 
+  // If a form has come back with an error, the focus of one of its fields would scroll that out of sight.
+  const error = document.querySelector("main:has(form[method=post]) [role=alert]");
+  if (error) requestAnimationFrame(() => Object.assign(error, { tabIndex: -1 }).focus());
+
   // Shows `text` after `element` in place of the former message, or removes that.
   const complain = (element, text) => {
     document.getElementById("complaint")?.remove();
@@ -30,6 +34,11 @@
   // The page is in use again after Back, and after the user has stopped the request.
   addEventListener("pageshow", (event) => event.persisted && (isSubmitting = false));
   window.navigation?.addEventListener("navigateerror", () => (isSubmitting = false));
+  // The editor's text is stored nowhere, so leaving would lose it.
+  addEventListener("beforeunload", (event) => {
+    const area = document.querySelector(".editor textarea");
+    if (area && !isSubmitting && (error || area.value !== area.defaultValue)) event.preventDefault();
+  });
   // After a quick response, the second click of a double click hits the next page, and must not confirm that unseen.
   document.addEventListener("click", (event) => {
     if (event.detail > 1 && event.target.closest("form[method=post] button")) event.preventDefault();

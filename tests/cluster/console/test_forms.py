@@ -141,6 +141,29 @@ def test_a_conflict_shows_the_change_at_the_end_of_a_large_value(site: Site, ann
     expect(ann.locator(".note")).to_contain_text("by bob")
     expect(ann.get_by_label("Value")).to_have_value("mine")
 
+    edit(bob, site, "large", text.upper())  # a difference that is longer than the window
+    press(ann, "Save")
+    expect(ann.locator("ins").first).to_contain_text("LINE 0")
+    expect(ann.get_by_text("Not saved")).to_be_in_viewport()
+    with ann.expect_event("dialog") as question:
+        ann.once("dialog", lambda dialog: dialog.dismiss())
+        ann.get_by_role("link", name="Overview").click(no_wait_after=True)
+    assert question.value.type == "beforeunload"
+    expect(ann.get_by_label("Value")).to_have_value("mine")
+
+
+def test_deleting_the_key_of_a_consul_lock_requires_force(site: Site, ann: Page) -> None:
+    site.consul_lock("held")
+    ann.goto(f"{site.ui}/delete-key?key=held")
+    force = ann.get_by_label("this ends the Consul lock of patroni")
+    force.evaluate("(box) => (box.required = false)")
+    press(ann, "Delete")
+    expect(ann.locator("#failure")).to_contain_text("Select Force")
+    assert site.value("held") == b"db1"
+    force.check()
+    press(ann, "Delete")
+    expect(ann.locator(".done")).to_have_text(ACTIONS["delete-key"])
+
 
 def every_form(site: Site) -> dict[str, str]:
     """Prepare each action, and return the query of its form. They work in this order."""
@@ -241,7 +264,8 @@ def test_a_form_works_after_back_and_stop_and_ignores_a_click_meant_for_the_form
 def test_a_pattern_is_refused_and_a_reload_never_replaces_a_secret(site: Site, ann: Page) -> None:
     site.token("shop", "register")
     ann.goto(f"{site.ui}/new-token?name=shop&right=register")
-    for label, text in ("Services that it may register", "shop-, cart-"), ("The same by whole name", "shop-*"):
+    prefixes, names = "Services that it may register", "The same by whole name"
+    for label, text in (prefixes, "shop-, cart-"), (prefixes, "shop- cart-"), (names, "shop-*"):
         ann.get_by_label(label).fill(text)
         press(ann, "Create")
         expect(ann.locator("#failure")).to_contain_text(f"'{text}' looks like a list or a pattern")
