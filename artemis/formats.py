@@ -166,6 +166,7 @@ HOST_COVERS_ADDRESS: Final = 13
 its address (``Nodes.effective``)."""
 OUTAGES: Final = 13
 """Any outage can be dismissed (``dismissals``), but not by the report of a crash. A failover suspends a loss or an
-interruption for as long as it lasts, and no longer prevents or ends an interruption."""
+interruption for as long as it lasts, and no longer prevents or ends an interruption. An instance that
+served last stays the last one while its status is not ``up``."""
 WALL_TIMES: Final = 13
 """The state records the pauses of the lease clock, so that past times on it can be reported (``wall_times``)."""

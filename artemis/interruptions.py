@@ -6,8 +6,8 @@ when an own instance serves, when it is dismissed, or after an hour on the lease
 hour begins again when the failover ends.
 
 A check hides an instance before it removes it, and usually before the lease of a dead one expires. So the instance that
-served last still counts as the last serving one while a check hides it, unless it is drained. The removal of any other
-instance that does not serve is no interruption.
+served last still counts as the last serving one while a check hides it or its status is not ``up``, unless it is
+drained. The removal of any other instance that does not serve is no interruption.
 
 Each change is judged when it is made, so the result does not depend on how commands are batched into entries. The
 bounds here are part of the log format.
@@ -98,7 +98,7 @@ class Interruptions(Part):
         self._by_service = OrderedDict[str, Interruption]()
         """The oldest first."""
         self._last_failing: dict[str, InstanceKey] = {}
-        """By service id: the instance that served last, if a check has hidden it and it is still registered."""
+        """By service id: the instance that served last, if it is failing or down, and still registered."""
         self._restored_ms: int | None = None
         """Lease time of the latest restore from a backup."""
         self._dropped: Moment | None = None
@@ -154,7 +154,7 @@ class Interruptions(Part):
         elif service_id in self._by_service:
             self._restart_retention(service_id, state.clock_ms)
 
-    def on_check_failed(self, record: Record, state: State) -> None:
+    def on_failing(self, record: Record, state: State) -> None:
         if state.log_format >= self.since_format and self._catalog.serving.is_last(record, state):
             self._add_failing(record.key)
 
@@ -163,7 +163,8 @@ class Interruptions(Part):
             return
         served_last = False
         if self._last_failing and self._last_failing.get(record.service_id) == record.key:
-            served_last = record.failing and not self._catalog.is_pulled_out(record)
+            is_failing = record.failing or state.log_format >= formats.OUTAGES
+            served_last = is_failing and not self._catalog.is_pulled_out(record)
             self.end(record.service_id)
 
         because: InterruptionCause

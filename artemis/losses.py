@@ -218,9 +218,13 @@ class Losses(Part):
         # show that the whole service was shut down on purpose, and a crash shows the opposite.
         if self.is_last_removed(key) and not _is_crash(state):
             self._stop_reporting(key.service_id, state)
-            if self._unserved((key.service_id,), state):
-                state.next_revision()
-                self.dismissals.dismiss(key.service_id, state)
+            self._dismiss_retired(key.service_id, state)
+
+    def _dismiss_retired(self, service_id: str, state: State) -> None:
+        """Dismiss the outage of a lost service whose last instance has been unregistered."""
+        if self._unserved((service_id,), state):
+            state.next_revision()
+            self.dismissals.dismiss(service_id, state)
 
     def _stop_reporting(self, service_id: str, state: State) -> bool:
         """Dismiss a loss and end an interruption, because both page. Returns whether a report ends."""
@@ -335,6 +339,8 @@ class Losses(Part):
                 loss = self._new_loss(record, "expired" if cause == "expired" else "check-removed", state.at_ms)
                 # The removal of instances whose checks had expired continues the same loss.
                 self._add(replace(loss, dismissed=former is not None and former.dismissed), state.clock_ms)
+            elif cause != "crashed" and former is not None and former.because == "checks-expired":
+                self._dismiss_retired(service_id, state)
             self._lifetimes.pop(service_id, None)
         elif own_count == expired_count:
             if former is None:

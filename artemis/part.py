@@ -266,8 +266,8 @@ class Part:
     def on_failover(self, service_id: str, state: State) -> None:
         """Called after a failover record was stored or removed. Such a record always serves."""
 
-    def on_check_failed(self, record: Record, state: State) -> None:
-        """Called before a check or a Consul node hides a listed record."""
+    def on_failing(self, record: Record, state: State) -> None:
+        """Called before a check or a Consul node hides a listed record, or a registration makes a record not ``up``."""
 
     def on_unregister_missing(self, key: InstanceKey, state: State) -> None:
         """Called when a client unregisters an instance that does not exist."""
@@ -363,7 +363,7 @@ class State:
         self.registering_parts = self._overriding("on_register")
         self.indexing_parts = self._overriding("on_stored")
         self.observing_parts = self._overriding("on_replace_checked", "on_remove", "on_unregister_missing")
-        self.serving_parts = self._overriding("on_serving", "on_failover", "on_check_failed")
+        self.serving_parts = self._overriding("on_serving", "on_failover", "on_failing")
         self.leasing_parts = self._overriding("renew_lease")
         self.session_parts = self._overriding("on_session_end")
         self.key_parts = self._overriding("on_keys_written")

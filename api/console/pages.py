@@ -21,8 +21,8 @@ from artemis.api.console.tokens import tokens
 from artemis.health.table import NODES
 from artemis.model import canonical
 
-PAST_CODES = ("expired", "unregistered", "check-removed", "removed")
-"""The codes of ``/api/why`` for an instance that is gone."""
+PAST_CODES = ("expired", "unregistered", "check-removed", "removed", "replaced")
+"""The codes of ``/api/why`` for an instance that is gone, or gone from an address."""
 READERS_SHOWN = 200
 TRAFFIC_ROWS = 50
 """Half of the usual page, because each route rule is a table of its own."""

@@ -247,6 +247,9 @@ class Catalog(Part):
             if replaced.health is not None:
                 for part in state.observing_parts:
                     part.on_replace_checked(replaced)
+            if instance.status != "up" and not is_available(instance) and state.log_format >= formats.OUTAGES:
+                for part in state.serving_parts:
+                    part.on_failing(replaced, state)
             self.serving.on_unlisted(replaced)
             table.drop(replaced.lease_id)
             self._machines.compact(table.by_id)
@@ -381,7 +384,7 @@ class Catalog(Part):
             kind = "new"
         if kind == "delete" and cause == "check-failed":
             for part in state.serving_parts:
-                part.on_check_failed(record, state)
+                part.on_failing(record, state)
         publish = state.part(ChangeHistory).instance_changed
         revision = publish(kind, record.key, record.encoded, cause, unseen, state, amended.native, health)
         if health is not None and not health.checks and health.node is None:

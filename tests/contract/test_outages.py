@@ -82,6 +82,11 @@ def expire(console):
 
 
 CHECKED = other(checks=[{"type": "ttl", "ttl_ms": HOUR_MS}], lease_ttl_ms=HOUR_MS)
+SHORT_CHECK = other(checks=[{"type": "ttl", "ttl_ms": 30_000}], lease_ttl_ms=HOUR_MS), report("passing")
+
+
+def drain_other(console):
+    pull_out(console.api, "orders", "b", "lab")
 
 
 @pytest.mark.parametrize(
@@ -103,6 +108,8 @@ CHECKED = other(checks=[{"type": "ttl", "ttl_ms": HOUR_MS}], lease_ttl_ms=HOUR_M
         ([stop, other("down"), other()], "unregistered", "failure"),
         ([CHECKED, report("failing"), drain], "pulled-out", "failure"),
         ([stop, CHECKED, report("failing")], "unregistered", "failure"),
+        ([*SHORT_CHECK, stop, drain_other, expire], "pulled-out", "failure"),
+        ([*SHORT_CHECK, stop, drain_other, report("failing")], "pulled-out", "drain"),
     ],
 )
 def test_an_orderly_period_is_shown_only_on_request(console, steps, event, kind):
@@ -168,6 +175,15 @@ def test_a_dismissal_names_only_the_services_that_had_an_outage(console):
     assert read(console.api, orderly="true")["outages"][0]["dismissed"]["address"] == "127.0.0.1"
 
 
+@pytest.mark.parametrize("headers", [{}, {"x_artemis_crash": "1"}])
+def test_unregistering_the_last_instance_with_an_expired_check_dismisses_its_outage(console, headers):
+    for step in *SHORT_CHECK, expire:
+        step(console)
+    unregister(console, "orders", "b", **headers)
+    (row,) = read(console.api)["outages"]
+    assert ("dismissed" in row, headline(console) == HEALTHY) == (not headers, not headers)
+
+
 def test_a_crash_report_after_an_expiry_dismisses_nothing_and_is_explained(console):
     console.register()
     expire(console)
@@ -208,6 +224,20 @@ def test_the_overview_advises_starting_only_the_members_that_a_quorum_needs(memb
     cluster = LoopbackCluster(*[f"n{number + 1}" for number in range(members)])
     cluster.leader_id, cluster["n1"].disconnected = None, set(away)
     assert advice in Elements(Api(cluster["n1"]).get("/ui/").text).text
+
+
+@pytest.mark.parametrize("away", [[], ["n2"]])
+def test_the_overview_does_not_call_a_long_time_without_a_leader_an_election(away):
+    cluster = LoopbackCluster("n1", "n2", "n3")
+    cluster.leader_id, cluster["n1"].disconnected, cluster["n1"].apply_lag_ms = None, set(away), 60_000
+    assert "No election succeeds" in Api(cluster["n1"]).get("/ui/").text
+
+
+def test_the_search_finds_an_instance_by_its_former_address(console):
+    console.register(ip="10.0.0.7", port=81)
+    expire(console)
+    console.register(ip="10.0.0.8", port=81)
+    assert "It was at 10.0.0.7:81" in console.get("find", text="10.0.0.7:81").text
 
 
 def test_times_teams_and_read_limits_select_periods(console):

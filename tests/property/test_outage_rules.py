@@ -92,8 +92,6 @@ class Service:
 
     def fail(self, number):
         if number == 1 or number in self.is_healthy:
-            if number == 1 and self.last_served == 1:
-                self.last_served = None
             self.register(number, is_healthy=False)
 
     def remove(self, number, *, is_orderly):

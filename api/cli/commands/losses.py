@@ -79,5 +79,5 @@ def _dismissible(text: str) -> Iterator[dict[str, Any]]:
     yield from read("lost-services", text=text, interrupted="true", limit=1000)["services"]
     page: dict[str, Any] = {"older": None}
     while "older" in page:
-        page = read("outages", ongoing="true", before=page["older"], limit=1000)
+        page = read("outages", ongoing="true", orderly="true", before=page["older"], limit=1000)
         yield from (row for row in page["outages"] if "dismissed" not in row)

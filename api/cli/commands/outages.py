@@ -12,6 +12,7 @@ from artemis.api.cli.commands.completion import service_names
 from artemis.api.cli.commands.history import (
     BEFORE,
     GAPS_SHOWN,
+    actor_text,
     end_time,
     gap_period,
     hint_other_spelling,
@@ -86,10 +87,14 @@ def _row(outage: Mapping[str, Any]) -> tuple[object, ...]:
     notes = [details]
     if "by" in outage:
         notes.append(f"by {outage['by']}: {outage.get('reason', 'no reason given')}")
+    elif "reason" in outage:  # Consul's maintenance mode has no author
+        notes.append(outage["reason"])
     if kind == "failure" and began_on_purpose(outage):
         notes.append("an instance was failing, down or lost")
     if "dismissed" in outage:
-        notes.append(f"dismissed at {time_of(outage['dismissed']['at'])}")
+        dismissal = outage["dismissed"]
+        who = actor_text(dismissal.get("actor")) or dismissal.get("address")
+        notes.append(f"dismissed at {time_of(dismissal['at'])}" + (f" by {who}" if who else ""))
     details = "; ".join(filter(None, notes)) or None
     return outage["service_id"], start, end, length, kind, event.get("event"), event.get("instance_id"), details
 

@@ -19,6 +19,7 @@ from artemis.api.service.events.serving import ServingCounts, Step, faulty_count
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices
 from artemis.catalog.services import ServiceView
 from artemis.catalog.tombstones import Tombstone
+from artemis.changes import InstanceChange
 from artemis.dismissals import Dismissal, DismissalObservation
 from artemis.model import Record, canonical
 from artemis.registry import Registry
@@ -54,10 +55,11 @@ class EntryTransitions:
             return
 
         has_faulty = service_id in self._serving.faulty
-        if not (step.begins_outage or is_loss(event) or (has_faulty and step.faulty_delta > 0)):
+        is_lost = is_loss(event) or _has_check_expired(step.observed.change)
+        if not (step.begins_outage or is_lost or (has_faulty and step.faulty_delta > 0)):
             return
         # An earlier change of this entry is known only if it was a failure.
-        has_failed = not step.begins_outage or is_loss(event) or has_faulty or known is not None
+        has_failed = not step.begins_outage or is_lost or has_faulty or known is not None
         is_orderly = event.event == "unregistered" and not has_failed
         kind = Kind.of(is_imported=step.observed.change.source == "import", is_orderly=is_orderly)
         if known is None or step.begins_outage:
@@ -165,6 +167,12 @@ class GapSurvey:
         name, revision = stored_name(service_id), self._after.revision
         transition = Transition(name, revision, self._last_change_ms, kind, place=place, notes=notes)
         self.transitions.append(transition if row is None else transition._replace(at=row.at, body=body_of(row)))
+
+
+def _has_check_expired(change: InstanceChange) -> bool:
+    """Whether a change is the expiry of a TTL check. Like that of a lease, it is a loss even for a drained instance."""
+    checks = change.health.checks if change.health is not None and change.because == "check-failed" else ()
+    return any(check.reason == "expired" for check in checks)
 
 
 def _is_pulled_out(record: Record, view: ServiceView) -> bool:

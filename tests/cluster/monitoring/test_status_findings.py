@@ -70,12 +70,14 @@ def test_a_lost_service_is_shown_by_workers_and_does_not_fail_the_gate(tmp_path)
         until(lambda: all("service-lost" not in cluster.text(node, "/metrics", 30) for node in cluster.ids))
 
         # A drained service has no loss, and one that is also unregistered has nothing but its outage.
-        body = instances_body([instance(name, "a", ttl_ms=600_000) for name in ("old-drained", "old-retired")])
+        names = "old-drained", "old-retired", "old-stopped"
+        body = instances_body([instance(name, "a", ttl_ms=600_000) for name in names])
         httpx.post(cluster.addresses["n1"].url + REGISTER, content=body, headers=headers, timeout=30)
         for name in "old-drained", "old-retired":
             artemis("pull-out", name, "a", "--by=ann", "--reason=retired")
         artemis("unregister", "old-retired", "a")
-        assert artemis("dismiss", "--prefix", "old-").count("dismissed the outage of old-") == 2
+        artemis("unregister", "old-stopped", "a")
+        assert artemis("dismiss", "--prefix", "old-").count("dismissed the outage of old-") == 3
         assert artemis("outages", "--ongoing").count("by ann: retired; dismissed at") == 2
         until(lambda: all(HEALTHY in cluster.text(node, "/ui/", 30) for node in cluster.ids))
 

@@ -99,9 +99,9 @@ def forget_losses_by_the_wall_clock(patch: pytest.MonkeyPatch) -> None:
     rewrite(patch, Losses._forget_old, "self._lost_ms(oldest)", "oldest.at_ms")
 
 
-@mutant("P9", "interruptions.Interruptions.on_check_failed", INTERRUPTIONS_MODEL)
+@mutant("P9", "interruptions.Interruptions.on_failing", INTERRUPTIONS_MODEL)
 def forget_which_failing_instance_served_last(patch: pytest.MonkeyPatch) -> None:
-    rewrite(patch, Interruptions.on_check_failed, "self._add_failing(record.key)", "pass")
+    rewrite(patch, Interruptions.on_failing, "self._add_failing(record.key)", "pass")
 
 
 @mutant("P9", "catalog.serving.Serving.restore", INTERRUPTIONS_MODEL)
