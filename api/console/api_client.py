@@ -62,7 +62,7 @@ class ApiClient:
         self._headers += credentials
         self._min_revision = min_revision
         self._consistency = [STALE]
-        self.has_tried_write = False
+        self.may_have_written = False
 
     def admin_token_id(self) -> str | None:
         """Return the id of the viewer's token, if it has the ``admin`` permission."""
@@ -105,7 +105,7 @@ class ApiClient:
 
     async def write(self, path: str, body: Mapping[str, object]) -> ApiResult:
         """POST to ``/api/<path>``. Later reads see its result."""
-        self.has_tried_write = True
+        self.may_have_written = True
         result = await self._request("POST", path, [JSON], body=orjson.dumps(body))
         self._min_revision = str(result.revision)
         return result
@@ -138,6 +138,8 @@ class ApiClient:
         }
         await self._app(scope, receive, send)
         await pause()  # let other tasks run, since building the response may have blocked the event loop
+        if response_headers.get(b"x-artemis-outcome") == b"not-applied":
+            self.may_have_written = False
         document = orjson.loads(b"".join(parts))
         content: Row = document if isinstance(document, dict) else {"found": document}
         if status != HTTPStatus.OK:

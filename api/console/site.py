@@ -330,7 +330,7 @@ class Console:
         except ConsoleError as error:
             if error.status != HTTPStatus.UNAUTHORIZED:
                 failure = error.message
-                if error.status == HTTPStatus.SERVICE_UNAVAILABLE and not api.has_tried_write:
+                if error.status == HTTPStatus.SERVICE_UNAVAILABLE and not api.may_have_written:
                     failure = f"Nothing was changed: {failure}"
                 with suppress(ConsoleError):
                     # With a new client, whose reads need no quorum.

@@ -252,9 +252,20 @@ def test_without_a_quorum_everything_can_be_read_and_nothing_changed() -> None:
     assert "No quorum at " in asked.text  # a form does not update
 
     # A form that was opened earlier comes back with its input, and can be submitted again.
-    refused = console.post("new-token", {"name": "shop", "right": "read"})
-    assert (refused.status_code, "Nothing was changed: service-unavailable" in refused.text) == (503, True)
+    refused = console.post("new-token", {"name": "shop", "right": "read"}, **ADMIN)
+    assert (refused.status_code, "Nothing was changed: no leader" in refused.text) == (503, True)
     assert "disabled" not in refused.text
+
+
+@pytest.mark.parametrize("definite", [True, False])
+def test_a_form_says_that_nothing_was_changed_only_if_that_is_certain(definite) -> None:
+    console = Console()
+    if definite:
+        console.cluster.leader_id = None
+    else:
+        console.node.loses_answers = 9
+    text = console.post("dismiss", {"service": "orders"}, **ADMIN).text
+    assert ("Nothing was changed" in text, "outcome is unknown" in text) == (definite, not definite)
 
 
 def test_a_token_is_kept_in_a_cookie_that_only_the_console_gets() -> None:
