@@ -2,7 +2,7 @@
 
 Leases store only lease clock times. That clock pauses without a quorum and in an idle cluster, so its offset to the
 wall clock grows. With today's offset, a registration or renewal before a pause would be reported too late by the length
-of the pause. The state therefore has a mark for each change of the offset. Marks are only for display.
+of the pause. The state therefore has a mark for each change of the offset. No lease depends on the marks.
 """
 
 from __future__ import annotations
@@ -39,10 +39,12 @@ class WallTimes(Part):
     def __init__(self, state: State) -> None:
         self._marks: list[Mark] = []
         """The oldest first."""
+        self.is_recording = True
+        """False for the virtual lease clock of ``artemis.client.testing``, which the wall clock does not follow."""
 
     def on_clock_advanced(self, state: State) -> None:
         """Note the first entry with a new lease clock time. Later ones with that time may have waited for a quorum."""
-        if state.log_format < self.since_format or not state.at_ms:
+        if state.log_format < self.since_format or not (state.at_ms and self.is_recording):
             return
         marks = self._marks
         if marks and abs(state.at_ms - state.clock_ms - marks[-1].offset_ms) < TOLERANCE_MS:
@@ -55,10 +57,18 @@ class WallTimes(Part):
 
     def at_ms(self, clock_ms: int) -> int | None:
         """The wall clock time at which the lease clock had this value. None if there is no mark yet."""
-        if not self._marks:
-            return None
+        return clock_ms + self._offset_ms(clock_ms) if self._marks else None
+
+    def between_ms(self, earlier_ms: int, later_ms: int) -> int:
+        """The time on the wall clock between two times on the lease clock."""
+        marks = self._marks
+        if len(marks) < 2 or earlier_ms >= marks[-1].clock_ms:  # most heartbeats come here
+            return later_ms - earlier_ms
+        return later_ms + self._offset_ms(later_ms) - earlier_ms - self._offset_ms(earlier_ms)
+
+    def _offset_ms(self, clock_ms: int) -> int:
         index = bisect_right(self._marks, clock_ms, key=attrgetter("clock_ms")) - 1
-        return clock_ms + self._marks[max(0, index)].offset_ms
+        return self._marks[max(0, index)].offset_ms
 
     def earlier_ms(self, at_ms: int, elapsed_ms: int) -> int:
         """The wall clock time that lies ``elapsed_ms`` on the lease clock before the entry with the time ``at_ms``."""

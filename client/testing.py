@@ -204,6 +204,7 @@ class _Node:
 
     def __init__(self, *, continues_revisions: bool = False) -> None:
         self.registry = Registry()
+        self.registry.wall_times.is_recording = False
         if continues_revisions:  # as after a restore, revisions begin above those of any earlier registry
             self.registry.start_new_cluster(saved_at_ms=0)
         self._clock_ms = 1

@@ -122,5 +122,5 @@ class WorkerDetector:
 
 
 def _last_renewal(stored: StoredRegistration) -> tuple[int, int]:
-    # Both times include the wall-clock offset of the responding node. Their difference is the same on every node.
+    # The difference is the same on every node, and in the header of a heartbeat's response.
     return stored.lease_epoch, stored.renewed_at - stored.registered_at

@@ -56,6 +56,20 @@ def test_a_registration_after_a_pause_has_its_own_time(console, monkeypatch):
     assert second["registered_at"] - first["registered_at"] == PAUSE_MS + 200
 
 
+def test_a_heartbeat_and_the_list_agree_on_the_last_renewal_after_a_pause(console, monkeypatch):
+    """Otherwise a client that exits takes its own renewal for another worker's, and does not unregister."""
+    body = {"instance_keys": [{"region_id": "lab", "service_id": "orders", "instance_id": "a"}]}
+    previous_ms = 0
+    for _ in range(2):
+        pause(console, monkeypatch)
+        response = console.api.post("/api/registry/heartbeat", body, x_artemis_renewals="true")
+        (row,) = console.api.get("/api/instances").json()["instances"]
+        current_ms = row["renewed_at"] - row["registered_at"]
+        assert response.headers["x-artemis-renewals"].endswith(f":{previous_ms}:{current_ms}")
+        assert current_ms == previous_ms + PAUSE_MS + 200
+        previous_ms = current_ms
+
+
 def test_an_expiry_after_a_pause_names_the_true_last_renewal(console, monkeypatch):
     renewed_ms = loopback.EPOCH_MS + console.cluster.clock_ms
     pause(console, monkeypatch)

@@ -85,11 +85,13 @@ class CatalogReads:
         """The epoch of an instance's lease, its TTL, and the milliseconds from its registration to its last renewal.
 
         None if the instance is permanent, or does not exist. A plain tuple for speed: most heartbeats call this twice.
+        Workers compare the time with ``renewed_at - registered_at`` in the list of instances, so it includes pauses.
         """
-        record = self._node.registry.find(key)
+        registry = self._node.registry
+        record = registry.find(key)
         if record is None or record.permanent:
             return None
-        return record.lease_id, record.ttl_ms, renewed_ms(record) - record.granted_ms
+        return record.lease_id, record.ttl_ms, registry.wall_times.between_ms(record.granted_ms, renewed_ms(record))
 
     def service_ids(self, region: str | None) -> list[str]:
         """The canonical ids of the services that are imported from ``region``, or of the local ones."""
