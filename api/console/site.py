@@ -34,7 +34,7 @@ from artemis.api.console.forms import Draft, Form, FormPage, FormResponse
 from artemis.api.console.live import VIEW_PAGES, ChangeNotifier, until_denied
 from artemis.api.console.pages import PAGES
 from artemis.api.console.relogin import redirect_once, relogin_url
-from artemis.api.console.viewer import COOKIE, Viewer, bearer_header, identify_viewer
+from artemis.api.console.viewer import COOKIE, Viewer, bearer_header, identify_viewer, may, render_for
 from artemis.api.http.auth import authorize, grant_of
 from artemis.api.http.compression import COMPRESSED_BYTES_MIN, accepts_gzip
 from artemis.api.http.dependencies import Dependencies
@@ -159,7 +159,7 @@ class Console:
         environment.filters["time"] = lambda at_ms: timestamp(at_ms, self._now_ms())
         environment.filters["filter_time"] = filter_time
         environment.filters["last_use"] = lambda at_ms: last_use(at_ms, self._now_ms())
-        environment.globals |= {"url": build_url, "timeline_url": timeline_url, "static": self._static}
+        environment.globals |= {"url": build_url, "timeline_url": timeline_url, "static": self._static, "may": may}
         environment.globals |= {"FORM_BYTES_MAX": FORM_BYTES_MAX, "KEY_FORM_BYTES_MAX": KEY_FORM_BYTES_MAX}
         return {name: environment.get_template(name) for name in environment.list_templates()}
 
@@ -260,7 +260,10 @@ class Console:
         template gets in place of the query parameters.
         """
         query = request.query_params if form is None else form
-        text = self._templates[f"{template}.html"].render(
+        viewer = self._viewer(request)
+        text = render_for(
+            viewer,
+            self._templates[f"{template}.html"],
             shown.fields,
             shown=shown,
             report=report,
@@ -271,7 +274,8 @@ class Console:
             root="../" * request.scope["path"].removeprefix(ROOT).count("/"),
             here=_return_page(request),
             has_token=COOKIE in request.cookies,
-            viewer=self._viewer(request),
+            # Reloading a returned form would lose its input, so it must work again as soon as there is a leader.
+            can_submit=form is not None or not report or bool(report.get("leader_id")),
             done=ACTIONS.get(query.get("done", "")),
             caveat=CAVEATS.get(query.get("done", "")),
             now_ms=self._now_ms(),

@@ -11,7 +11,9 @@ other modes, there is none for a JWT of a known issuer.
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from collections.abc import Mapping
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from starlette.requests import Request
 
@@ -24,6 +26,9 @@ from artemis.api.service.access.authenticator import secrets_in
 from artemis.api.service.access.guard import DENIALS
 from artemis.api.service.access.jwts import JwtExpired, is_jwt
 from artemis.api.service.access.principal import NO_PERMISSION, ClientCredentials, Principal
+
+if TYPE_CHECKING:
+    from jinja2 import Template
 
 COOKIE: Final = "artemis-token"
 
@@ -70,6 +75,23 @@ class Viewer(NamedTuple):
     def is_unmatched(self) -> bool:
         """Whether the viewer has a valid JWT that matches no token."""
         return self.name is not None and not self.tokens
+
+
+_rendering_for = ContextVar[Viewer]("rendering_for")
+
+
+def render_for(viewer: Viewer, template: Template, fields: Mapping[str, object], /, **variables: object) -> str:
+    """Render a template in which ``may`` refers to ``viewer``."""
+    token = _rendering_for.set(viewer)
+    try:
+        return template.render(fields, viewer=viewer, **variables)
+    finally:
+        _rendering_for.reset(token)
+
+
+def may(action: str, name: str | None = None) -> bool:
+    """``Viewer.may`` as a global of the templates. Importing macros ``with context`` would leave reference cycles."""
+    return _rendering_for.get().may(action, name)
 
 
 def bearer_header(secret: str) -> tuple[bytes, bytes]:
