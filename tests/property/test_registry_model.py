@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from pathlib import Path
+from random import Random
 
 import pytest
 from hypothesis import example, given, settings
@@ -13,7 +14,7 @@ from hypothesis import strategies as st
 from artemis import snapshot
 from artemis.catalog.commands import Condition, Register, Renew, Unregister
 from artemis.changes import Change, Compacted
-from artemis.commands import Entry, Proposal
+from artemis.commands import LOG_FORMAT, Entry, Proposal
 from artemis.deduplication import RequestId
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
@@ -111,6 +112,22 @@ def test_random_logs_reach_every_situation_that_matters() -> None:
     everything |= {"quota", "instance-size"}
     conflicts = {f"conflict in {outcome}" for outcome in ("Registered", "Renewed", "Unregistered")}
     assert seen == everything | conflicts | {"condition met"}
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_the_specification_knows_the_revisions_of_dismissals(seed: int) -> None:
+    random, real, spec = Random(seed), Registry(), Specification()
+    clock_ms = 0
+    for index in range(1, 400):
+        clock_ms += random.choice([0, 6_000, 6_000, 6_000, 2_000_000])
+        proposals = []
+        for number in range(random.choice([0, 1, 1, 3])):
+            one = instance("orders", random.choice("ab"), status=random.choice(["up", "down"]))
+            command = random.choice([register(one, ttl_ms=5_000), Unregister((key_of(one),))])
+            proposals.append(Proposal("n1", 1, 3 * index + number, None, clock_ms, command))
+        entry = through_bytes(clock_ms, *proposals, log_format=12 if index < 20 else LOG_FORMAT)
+        assert (real.apply(index, entry), real.revision) == (spec.apply(entry), spec.revision)
+    assert spec.revision > len(spec.changes)
 
 
 @settings(max_examples=examples(100), deadline=None)

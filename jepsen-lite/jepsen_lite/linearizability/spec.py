@@ -39,6 +39,8 @@ STAMP_ERROR_MS = 200
 """Added to every lease, because an entry's timestamp may precede its append to the log by up to this much."""
 LOOK_MS = 1_000
 """Interval between checks of whether protection can end."""
+LOSS_MS = 3_600_000
+"""How long the loss of a service's last instance is remembered."""
 
 
 class Done(msgspec.Struct, frozen=True, gc=False):
@@ -94,6 +96,12 @@ class Specification:
         self._lost: list[tuple[int, str]] = []
         """(when, service) of each lease that ended at its deadline."""
         self._looked_at_ms = 0
+        self._last_expired: dict[str, tuple[InstanceKey, int]] = {}
+        """By service without instances: the last one and when it expired, unless it has been unregistered since."""
+        self._dismissed: set[str] = set()
+        self._changed: dict[str, InstanceKey | None] = {}
+        """The services that the current entry has changed, with the instance if the last change was its expiry."""
+        self._withdrawn: list[str] = []
 
     # one entry
 
@@ -146,7 +154,8 @@ class Specification:
         due.sort(key=lambda row: (row.ends_at_ms, row.lease_id))
         due = due[: self._evictions_max - len(ending)]
         protectable = [row for row in due if row.renewed_at_ms > row.granted_at_ms or self._log_format < 3]
-        self._judge([row.key.service_id for row in protectable])
+        if due:
+            self._judge([row.key.service_id for row in protectable])
         for row in due:
             if row in protectable and self._protects(row.key.service_id):
                 row.held_until_ms = min(row.ends_at_ms + self.settings.hold_ms, 2**63 - 1)
@@ -156,6 +165,38 @@ class Specification:
                     self._lost.append((self.clock_ms, row.key.service_id))
         for row in ending:
             self._remove(row, "expired")
+        self._review_outages()
+
+    # Dismissals of outages, from format 13. They matter here because they take revisions.
+
+    def _serves(self, service: str) -> bool:
+        own = [row.instance for row in self._rows.values() if row.key.service_id == service]
+        return any((instance.status or "up").lower() == "up" for instance in own)
+
+    def _dismiss_if_last(self, key: InstanceKey) -> None:
+        """Unregistering the instance that expired last dismisses the outage of its service."""
+        if self._last_expired.get(key.service_id, (None,))[0] == key:
+            del self._last_expired[key.service_id]
+            if self._log_format >= 13 and not self._serves(key.service_id):
+                self.revision += 1
+                self._dismissed.add(key.service_id)
+
+    def _review_outages(self) -> None:
+        for service, expired in self._changed.items():
+            self._last_expired.pop(service, None)
+            if expired is not None and not self._size(service) and self._log_format >= 10:
+                self._last_expired[service] = (expired, self.clock_ms)
+                self._withdraw(service)
+        self._last_expired = {
+            name: each for name, each in self._last_expired.items() if self.clock_ms - each[1] < LOSS_MS
+        }
+        self.revision += sum(each not in self._dismissed and not self._serves(each) for each in self._withdrawn)
+        self._changed, self._withdrawn = {}, []
+
+    def _withdraw(self, service: str) -> None:
+        if service in self._dismissed:
+            self._dismissed.remove(service)
+            self._withdrawn.append(service)
 
     # reads
 
@@ -190,7 +231,7 @@ class Specification:
 
     def _judge(self, due: list[str]) -> None:
         """Start protection where too many leases expire. ``due`` lists the service of each expired lease."""
-        if not self.settings.enabled or not due:
+        if not self.settings.enabled:
             return
         self._forget()
         free = not self.protected
@@ -262,12 +303,17 @@ class Specification:
         Formats 3 to 5 only estimated the result. Near the quota, this model does not describe them.
         """
         rows, revision, leases_given = self._rows.copy(), self.revision, self._leases_given
+        change_count = len(self.changes)
         outcome = self._register_without_quota(command)
         reason = self._broken_quota(command, rows) if self._log_format >= 3 else None
         if reason is None:
+            for change in self.changes[change_count:]:
+                self._changed[change.key.service_id] = None
+                if change.type == "new" or self._serves(change.key.service_id):
+                    self._withdraw(change.key.service_id)
             return outcome
         self._rows, self.revision, self._leases_given = rows, revision, leases_given
-        del self.changes[revision:]
+        del self.changes[change_count:]
         return Refused(revision, reason)
 
     def _register_without_quota(self, command: Register) -> Registered:
@@ -337,6 +383,8 @@ class Specification:
                 refused.append(conflict)
             elif row is not None:
                 self._remove(row, "unregistered")
+            else:
+                self._dismiss_if_last(key)
         return Unregistered(self.revision, tuple(existed), tuple(refused))
 
     def _conflict(self, conditions: Sequence[Condition], position: int, key: InstanceKey) -> Conflict | None:
@@ -352,6 +400,7 @@ class Specification:
 
     def _remove(self, row: Row, because: Cause) -> None:
         del self._rows[row.key]
+        self._changed[row.key.service_id] = row.key if because == "expired" else None
         self._change("delete", row.instance, because)
 
     def _change(self, kind: InstanceChangeType, instance: Instance, because: Cause | None) -> None:
