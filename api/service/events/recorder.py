@@ -218,6 +218,9 @@ class Recorder:
 
     async def _open(self, store: Store) -> Writer:
         cluster_id, thread = self._node.serving_status().cluster_id, self._threads.writer
+        if self._writer is not None and not self._writer.progress.cluster_id:
+            # A restored member has data before it has an id. A new session would begin with a gap.
+            self._writer.progress.cluster_id = cluster_id
         if self._writer is not None and self._writer.progress.cluster_id != cluster_id:
             self._writer = None
             self._begin_session()

@@ -7,6 +7,7 @@ from contextlib import closing
 
 import pytest
 
+from artemis import snapshot
 from artemis.api.service.events import outage_queries, outage_table, recorder, serving
 from artemis.api.service.events.outage_model import Kind
 from artemis.auth.scopes import ServiceScope
@@ -22,6 +23,7 @@ from tests.support.linked_node import at
 from tests.support.loopback import EPOCH_MS, LoopbackCluster
 from tests.support.recorded import MIB, RecordingMember
 from tests.support.regions import pull_out
+from tests.support.replica import frozen_bytes
 
 pytestmark = pytest.mark.anyio
 
@@ -250,6 +252,23 @@ async def test_a_gap_ends_only_the_periods_of_services_that_may_have_changed(mem
     assert await member.outages(has_orderly=True, limit=1) == page.outages
     register(member, *found)
     assert all(each.until_ms for each in await member.outages(has_orderly=True))
+
+
+async def test_a_restore_lists_each_outage_once(member, tmp_path):
+    register(member, "down", "gone", status="down")
+    unregister(member, "gone")
+    await member.sync()
+    restored = snapshot.decode(frozen_bytes(member.node.registry))
+    restored.start_new_cluster(member.now_ms())
+    restored.applied_index = len(member.cluster.log)
+    with closing(RecordingMember(LoopbackCluster("n1", limits=SHORT), tmp_path / "new", 2 * MIB, SHORT)) as new:
+        new.cluster.log[:] = member.cluster.log
+        new.install_snapshot(restored)
+        await new.sync()  # it waits for the other members, and has no cluster id yet
+        new.cluster.cluster_id = "c1"
+        new.cluster.log.append(encode_entry(restored.clock_ms, at_ms=member.now_ms()))
+        found = await new.outages(has_orderly=True)
+    assert sorted((each.service_id, each.until_ms or 0) for each in found) == [("down", 0), ("gone", 0)]
 
 
 async def test_a_database_that_is_behind_shows_no_ended_period_as_open(member, monkeypatch):
