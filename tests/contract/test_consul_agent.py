@@ -7,9 +7,7 @@ import asyncio
 import logging
 
 import pytest
-from msgspec.structs import replace
 
-from artemis.api.config.addresses import IpNetwork
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.consul import reading
 from artemis.nodes.model import DeleteNode, RenewService
@@ -18,7 +16,7 @@ from artemis.transactions import Transaction
 from jepsen_lite.waiting import until_async
 from tests.support import old_logs
 from tests.support.access import Site
-from tests.support.consul_agent import PROXY, SETTINGS, WEB, A, B, C, Host, addresses, listed
+from tests.support.consul_agent import PROXY, SETTINGS, WEB, A, B, C, Host, addresses, listed, trusting
 from tests.support.http import Api, pull_out, snake_instance
 from tests.support.loopback import LoopbackCluster
 
@@ -321,10 +319,6 @@ def test_a_report_from_another_host_does_not_revive_a_failed_instance(api, a):
     assert addresses(api) == []
     assert a.put("check/pass/service:WEB-1").status_code == 200
     assert addresses(api) == [A]
-
-
-def trusting(cluster, *networks):
-    return Api(cluster["n1"], replace(SETTINGS, consul_trusted_proxies=tuple(map(IpNetwork, networks))))
 
 
 @pytest.mark.parametrize("path", REACHING_CALLS)

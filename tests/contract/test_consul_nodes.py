@@ -28,6 +28,7 @@ from tests.support.consul_agent import (
     listed,
     populated,
     put,
+    trusting,
     view_of,
 )
 from tests.support.http import Api, snake_instance
@@ -518,7 +519,8 @@ def test_a_departure_in_format_6_is_remembered_after_the_upgrade(source):
         cluster["n1"].install_snapshot(cluster["n1"])
     old_logs.upgrade(cluster)
     cluster["n1"].install_snapshot(cluster["n1"])
-    assert Host(Api(cluster["n1"], SETTINGS), A).put("service/deregister/web-1").status_code == 404
+    api = trusting(cluster, B)  # so that a host that never had the id reaches the service of B
+    assert [Host(api, each).put("service/deregister/web-1").status_code for each in (A, C)] == [404, 200]
 
 
 def test_a_service_that_version_0_3_converted_is_removed_when_it_dies():

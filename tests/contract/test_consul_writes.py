@@ -24,6 +24,7 @@ from tests.support.consul_agent import (
     leased,
     populated,
     put,
+    trusting,
     view_of,
 )
 from tests.support.http import Api, snake_instance
@@ -194,7 +195,9 @@ def test_a_repeated_call_never_reaches_the_other_host(path, first, departures_ma
         Host(api, C).register(Name="other", ID=f"other-{number}")
         Host(api, C).put(f"service/deregister/other-{number}")
     cluster["n2"].install_snapshot(cluster["n1"])
-    assert Host(Api(cluster["n2"], SETTINGS), A).put(path).status_code == 404
+    # Once B counts as a proxy, its service has no known host. Only a host that never had the id may then reach it.
+    for member in Api(cluster["n2"], SETTINGS), trusting(cluster, B, member="n2"):
+        assert Host(member, A).put(path).status_code == 404
     assert addresses(api) == [B]
 
 

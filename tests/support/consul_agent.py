@@ -3,6 +3,7 @@
 import asyncio
 
 import httpx
+from msgspec.structs import replace
 
 from artemis.api.config.addresses import IpNetwork
 from artemis.api.config.settings import CheckSettings, HttpSettings
@@ -39,6 +40,10 @@ class Host:
 
     def register(self, **fields):
         return self.put("service/register", {**WEB, **fields})
+
+
+def trusting(cluster, *networks, member="n1"):
+    return Api(cluster[member], replace(SETTINGS, consul_trusted_proxies=tuple(map(IpNetwork, networks))))
 
 
 def listed(api):
