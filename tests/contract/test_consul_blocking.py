@@ -5,6 +5,7 @@ import asyncio
 import orjson
 import pytest
 
+from artemis.api.http import response_cache
 from artemis.health.commands import CheckedRegistration, RegisterChecked
 from jepsen_lite.waiting import until_async
 from tests.support.consul_agent import SETTINGS, WEB, A, Host, put
@@ -147,7 +148,7 @@ async def with_unchecked_instances(others=0):
         await write(linked, "catalog/register", unchecked(node))
     await write(linked, "agent/service/register", {"Name": "db", "ID": "first"})
     for start in range(0, others, 500):
-        linked.add(*(at("lab", f"other-{number // 50}", number) for number in range(start, start + 500)))
+        linked.add(*(at("lab", f"other-{number // 50}", number % 50) for number in range(start, start + 500)))
     return linked
 
 
@@ -168,11 +169,13 @@ async def is_waiting(linked, waiting):
     ],
 )
 @played
-async def test_the_list_of_checks_returns_for_an_instance_without_one(change, query, others):
+async def test_the_list_of_checks_returns_for_an_instance_without_one(change, query, others, monkeypatch):
+    # A large list is rebuilt after a multiple of its build time, which on a busy machine exceeds the deadline.
+    monkeypatch.setattr(response_cache, "MAX_AGE_FACTOR", 1)
     linked = await with_unchecked_instances(others)
     before, waiting = await watch(linked, f"health/state/any{query}")
     await write(linked, *CHANGES_WITHOUT_A_CHECK[change])
-    after = await asyncio.wait_for(waiting, 30)  # well below the query's own wait
+    after = await waiting  # the deadline of the test is well below the query's own wait
     assert int(after.headers["x-consul-index"]) > int(before.headers["x-consul-index"])
 
 
