@@ -18,6 +18,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from artemis.api.jobs.rebalancing import Peer, plan_move
 from artemis.api.jobs.slowness import SlowMembers
 from artemis.api.jobs.supervisor import ChildState
+from artemis.api.load.grid import periodic_delay
 from artemis.api.load.limits import MoveRequest, ProcessLoad, ResourceLimits
 from artemis.api.load.verdict import CAUSES, CpuUsage, OverloadReporter
 from artemis.api.service.discovery.consistency import is_current
@@ -132,7 +133,7 @@ class CapacityJob:
     async def run(self) -> None:
         """Run until cancelled."""
         while True:
-            await asyncio.sleep(INTERVAL_S)
+            await asyncio.sleep(periodic_delay(INTERVAL_S))
             await self.step()
 
     async def step(self) -> None:

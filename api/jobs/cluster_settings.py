@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from artemis.api.config.table import format_value
+from artemis.api.load.grid import periodic_delay
 from artemis.api.service.reports.health import HealthFinding
 from artemis.cluster_settings import DEFAULT_SETTINGS, stored_settings
 from artemis.consensus.node import ConsensusNode
@@ -75,7 +76,7 @@ class SettingsJob:
     async def run(self) -> None:
         node = self._node
         while True:
-            await asyncio.sleep(POLL_SECONDS)
+            await asyncio.sleep(periodic_delay(POLL_SECONDS))
             status = node.status()
             if status.ready:
                 node.announce_again(

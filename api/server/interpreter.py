@@ -11,6 +11,7 @@ import sys
 import time
 
 from artemis.api.config.machine import TLS_CONNECTION_BYTES
+from artemis.api.load.grid import periodic_delay
 
 SWITCH_INTERVAL_S = 0.0002
 GC_THRESHOLDS = (50_000, 2, 1_000_000)
@@ -99,7 +100,7 @@ class GrowthCollector:
     def start(self) -> None:
         """Keep checking for as long as the current event loop runs."""
         loop = asyncio.get_running_loop()
-        loop.call_later(MEASURE_INTERVAL_S, self.start)
+        loop.call_later(periodic_delay(MEASURE_INTERVAL_S), self.start)
         if gc.get_count()[0] > YOUNG_OBJECTS_MAX:
             gc.collect(1)
         if loop.time() >= self._measure_at:

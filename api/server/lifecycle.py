@@ -29,6 +29,7 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 import uvicorn
 from starlette.types import ASGIApp
 
+from artemis.api.load.grid import periodic_delay
 from artemis.api.load.limits import ResourceLimits
 from artemis.api.load.meter import StallMonitor
 from artemis.api.server.acceptor import KERNEL_BACKLOG, Acceptor
@@ -154,7 +155,7 @@ class _Server(uvicorn.Server):
         while not self._asked_to_stop.is_set():
             await self.on_tick(0)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._asked_to_stop.wait(), 1.0)
+                await asyncio.wait_for(self._asked_to_stop.wait(), periodic_delay(1.0))
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         if self._config.node_app is not None:

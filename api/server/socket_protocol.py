@@ -30,10 +30,11 @@ from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIO
 from websockets.frames import CloseCode, Frame
 from websockets.http11 import Request
 
+from artemis.api.load.grid import on_grid
 from artemis.api.server.config import ServerConfig
 from artemis.api.server.extensions import SOCKET
 from artemis.api.server.request_age import CERTIFICATE, ELAPSED
-from artemis.api.service.discovery.feed import on_grid
+from artemis.api.service.discovery.feed import GRID_SECONDS
 from artemis.consensus.transport.tls import names_of
 
 MESSAGE_BYTES_MAX = 1024 * 1024
@@ -257,7 +258,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
     def schedule_ping(self) -> None:
         assert self.ping_interval is not None
         delay = max(0.0, self.ping_interval * self.stretch - self.last_ping_rtt)
-        self.ping_timer = self.loop.call_at(on_grid(self.loop.time() + delay), self.send_keepalive_ping)
+        self.ping_timer = self.loop.call_at(on_grid(self.loop.time() + delay, GRID_SECONDS), self.send_keepalive_ping)
 
     def handle_pong(self, event: Frame) -> None:
         if self._pong is None or bytes(event.data) != ROUND_TRIP:

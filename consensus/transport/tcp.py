@@ -314,7 +314,9 @@ class TcpTransport:
 
     def _sweep(self) -> None:
         now = self._loop.time()
-        self._sweeper = self._loop.call_later(self.settings.sweep_s, self._sweep)
+        # At a multiple of the interval, where the process wakes up for its other periodic work too.
+        interval = self.settings.sweep_s
+        self._sweeper = self._loop.call_at((round(now / interval) + 1) * interval, self._sweep)
         for dialer in self._dialers.values():
             if dialer.connection is not None:
                 dialer.connection.sweep(now)

@@ -17,11 +17,12 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from math import ceil, inf
+from math import inf
 from operator import attrgetter
 from sys import getsizeof
 from typing import Literal, NamedTuple, get_args
 
+from artemis.api.load.grid import on_grid
 from artemis.api.load.limits import ResourceLimits
 from artemis.api.load.queue import Account, Client
 from artemis.api.service.replicated_registry import ReplicatedRegistry
@@ -338,11 +339,6 @@ def _sources_of(services: Iterable[str]) -> Sources:
     return ALL_SOURCES if any("@" in service for service in services) else LOCAL
 
 
-def on_grid(time: float, grid_s: float = GRID_SECONDS) -> float:
-    """Round a time of the event loop up to a multiple of ``grid_s``."""
-    return ceil(time / grid_s) * grid_s
-
-
 def _size_of(services: frozenset[str] | None) -> int:
     """The memory that a subscription to ``services`` takes."""
     return sum([SERVICE_BYTES + 2 * getsizeof(service) for service in services or ()])
@@ -456,7 +452,7 @@ class Subscription:
     def _restart_wait(self, now: float) -> None:
         self._deadline = now + self._wait_s
         if self._sink is not None and 10 * GRID_SECONDS <= self._wait_s < inf:
-            self._deadline = on_grid(self._deadline)
+            self._deadline = on_grid(self._deadline, GRID_SECONDS)
         elif self.grid_s and 0 < self._wait_s < inf:
             self._deadline = on_grid(self._deadline, self.grid_s)
 

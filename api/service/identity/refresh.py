@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
+from artemis.api.load.grid import periodic_delay
 from artemis.api.load.processes import CALL_SECONDS, Processes
 from artemis.api.service.access.unknown_keys import FetchCounts
 from artemis.api.service.identity.provider import FetchError, fetch_keys
@@ -77,7 +78,7 @@ class KeyRefresher:
         """Fetch periodically while this node is the leader, and retry failed fetches on any node, until cancelled."""
         clock = asyncio.get_running_loop().time
         while True:
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(periodic_delay(POLL_S))
             issuers = self._node.registry.issuers.by_name
             self._progress = {name: each for name, each in self._progress.items() if name in issuers}
             for issuer in issuers.values():
