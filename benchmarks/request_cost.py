@@ -38,7 +38,7 @@ OPERATIONS = ("look up 10, linearizable", "look up 10, stale", "heartbeat of one
 """The default. Registrations come last, because they empty the caches and cause snapshots."""
 WARM_UP_S = 3
 RECORDED = ("register one", *key_writes.OPERATIONS)
-RECORDED_SAMPLE_S = (3, 1.2 * ROUND_INTERVAL_S)
+RECORDED_SAMPLE_S = (3, 2.2 * ROUND_INTERVAL_S)
 """For writes that the history records: how long they are sent, and how long it then gets to write its queue."""
 
 

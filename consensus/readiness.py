@@ -179,6 +179,7 @@ class Readiness:
             last_log_index=core.journal.last_index,
             first_log_index=core.journal.first_index,
             snapshot_index=self.snapshots.index,
+            is_writing_snapshot=self.snapshots.store.writing,
             reasons=tuple(self._reasons()),
             peers=tuple(self._describe_peer(peer, estimate.members.get(peer)) for peer in core.peers()),
             quarantined=digests.reason() is not None,

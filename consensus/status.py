@@ -120,6 +120,7 @@ class NodeStatus(ServingStatus, frozen=True):
     reasons: tuple[str, ...]
     """Why the node is not ready or is unhealthy. Empty on a healthy node."""
     peers: tuple[PeerStatus, ...]
+    is_writing_snapshot: bool = False
     lease_clock_age_ms: int = 0
     """Time since the replicated clock for lease expiry last advanced on this node. It advances several times a second
     while there are leases and a leader."""

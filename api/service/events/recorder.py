@@ -1,6 +1,9 @@
 """Records the events of one member, and reads them back.
 
-Applying an entry only queues its observations. Once a second, a *round* converts them, and a thread writes them.
+Applying an entry only queues its observations. Once a second, a *round* checks the disk, converts the queue, and has a
+thread write it. A write costs about as much for one event as for a hundred, so rounds skip it for a while if changes
+keep coming. A crash loses nothing by that, because the member replays its log from the last snapshot.
+
 A full queue, a failing disk, a damaged file or a bug in the conversion ends the ``Session``. The next one imports what
 the state has, and records a gap. None of them reaches the registry.
 """
@@ -15,6 +18,7 @@ from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
+from artemis.api.load.grid import periodic_delay
 from artemis.api.service.clock import WallClock
 from artemis.api.service.events.errors import StoreBlocked, StoreDamaged, StoreUnusable
 from artemis.api.service.events.leaders import LeaderWatch
@@ -32,6 +36,8 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 ROUND_INTERVAL_S = 1.0
+WRITE_DELAY_S_MAX = 10.0
+"""How long rounds may skip the write."""
 EARLY_WRITE_OBSERVATIONS = 5_000
 """With this many queued, a round begins at once."""
 QUEUE_BYTES_MAX = 64 * 1024 * 1024
@@ -90,6 +96,12 @@ class Recorder:
         """While the member replays entries that the database has: the last of them. No session begins before it."""
         self._round: asyncio.Task[None] | None = None
         self._is_running = False
+        self._write_by = 0.0
+        """From this monotonic time on, no round skips the write."""
+        self._queued_before = 0
+        """The length of the queue after the last round."""
+        self._status_before: tuple[int, bool, int] | None = None
+        """The term, whether a leader was known, and the index of the snapshot, in the last round."""
         if store is not None:
             self._start(store)
 
@@ -162,7 +174,7 @@ class Recorder:
         self._is_running = self._store is not None
         try:
             while self._is_running:
-                await asyncio.sleep(ROUND_INTERVAL_S)
+                await asyncio.sleep(periodic_delay(ROUND_INTERVAL_S))
                 self._start_round()
         finally:
             self._is_running = False
@@ -173,6 +185,7 @@ class Recorder:
             return False
         # A round that is under way may have taken its batch before the latest entries.
         for _ in range(1 if self._round is None or self._round.done() else 2):
+            self._write_by = 0.0
             done, _ = await asyncio.wait([self._start_round()], timeout=self._threads.patience_s)
             if not done:
                 return False
@@ -210,11 +223,31 @@ class Recorder:
             self._begin_session()
         await thread.call(store.give_way)
         # A new member learns its cluster id before its first entry.
-        if not is_waiting and (self._node.registry.applied_index or self._skipped_index):
+        if not is_waiting and (self._node.registry.applied_index or self._skipped_index) and self._is_write_due():
+            self._write_by = time.monotonic() + WRITE_DELAY_S_MAX
+            self._queued_before = 0
             writer = await self._open(store)
             await writer.write(self._session, self._leaders)
             if self._writer is writer:  # nothing has failed meanwhile
                 self._state = Recording()
+
+    def _is_write_due(self) -> bool:
+        """Whether this round writes the queue. Call it once in each round."""
+        session, status = self._session, self._node.status()
+        queued = 0 if session is None else len(session)
+        has_grown = queued > self._queued_before
+        self._queued_before = queued
+        before = self._status_before
+        self._status_before = status.term, status.known_leader, status.snapshot_index
+
+        # A change of leader is recorded with the time of its write. Entries in a snapshot are not replayed.
+        if self._status_before != before or status.is_writing_snapshot:
+            return True
+        if self._writer is None or session is None or session.retained is not None:
+            return True
+        if not isinstance(self._state, Recording) or queued >= EARLY_WRITE_OBSERVATIONS:
+            return True
+        return not has_grown or time.monotonic() >= self._write_by
 
     async def _open(self, store: Store) -> Writer:
         cluster_id, thread = self._node.serving_status().cluster_id, self._threads.writer
