@@ -122,7 +122,7 @@ def _etcd(comparison: peers.Comparison) -> Iterator[Line]:
 def _fleet(report: fleet.FleetReport) -> Line:
     """The smallest fleet, which is the least likely to have saturated the machine."""
     size = min(report.figures)
-    (_, ours), (other, theirs) = report.figures[size][fleet.STEADY_CPU].items()
+    (_, ours), (other, theirs), *_ = report.figures[size][fleet.STEADY_CPU].items()
     medians = [statistics.median(value for value in runs if value is not None) for runs in (ours, theirs)]
     return Line(other, f"{size:,} applications renew leases and watch", medians[0], medians[1], PERCENT)
 

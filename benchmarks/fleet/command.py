@@ -1,9 +1,9 @@
 """``python -m benchmarks fleet``: runs each scenario on each system in turn, and prints Markdown tables.
 
 Each application has its own loopback address, and sends what a default Python client sends; a test compares the two
-byte for byte. It registers one instance with a TTL of 20 s, renews it after about a third of that, and follows five
-services of ten instances over a streamed watch. It changes its metadata every five minutes on average. With etcd, it
-uses one gRPC connection with a lease, a keep-alive stream and five watches.
+byte for byte. It registers one instance with a TTL of 20 s, renews it after about a third of that on the beat that
+its node announces, and follows five services of ten instances over a streamed watch. It changes its metadata every five
+minutes on average. With etcd, it uses one gRPC connection with a lease, a keep-alive stream and five watches.
 
 ``--cap`` limits each member for 60 s, as a container's quota would, by stopping its processes whenever they have used
 their share. ``--jwt`` gives each application a JWT of 1.1 kB, and measures after each has been verified once.
@@ -49,6 +49,7 @@ ROWS: Mapping[str, Callable[[Life], float]] = {
     "steady: renewal p50, ms": lambda life: life.steady.latencies["renew"].p50,
     "steady: change to watcher p50, ms": lambda life: life.steady.latencies["change"].p50,
     "steady: change to watcher p99, ms": lambda life: life.steady.latencies["change"].p99,
+    "lookups: p99, ms": lambda life: life.steady.latencies["lookup"].p99,
     "leader killed: renewal p99, ms": lambda life: life.failover.latencies["renew"].p99,
     "leader killed: change to watcher p99, ms": lambda life: life.failover.latencies["change"].p99,
     "leader killed: failed requests": lambda life: life.failover.counts["failed"],
@@ -86,7 +87,11 @@ class FleetReport(msgspec.Struct, frozen=True, kw_only=True):
 @click.command()
 @click.option("--applications", "sizes", type=click.IntRange(10, 60_000), multiple=True, help="[default: 1000, 3000]")
 @click.option("--system", "systems", type=click.Choice(["artemis", "etcd"]), multiple=True, help="[default: both]")
-@click.option("--against", type=click.Choice([each.version for each in releases()]), help="A release, instead of etcd.")
+@click.option(
+    "--against",
+    type=click.Choice([each.version for each in releases()]),
+    help="A release, instead of etcd unless --system names that.",
+)
 @click.option(
     "--client",
     type=click.Choice(["python", "websocket", "eureka", "consul"]),
@@ -95,6 +100,7 @@ class FleetReport(msgspec.Struct, frozen=True, kw_only=True):
     help="The traffic of the default Python client, of a minimal client that watches over a WebSocket, or only "
     "registrations and heartbeats of Eureka or Consul.",
 )
+@click.option("--lookups", type=click.IntRange(0, 1_000), default=0, help="Further lookups per second. Not with etcd.")
 @click.option("--runs", type=click.IntRange(1, 20), default=1, help="Runs of each system, in turns. Prints medians.")
 @click.option("--workers", type=click.IntRange(0, 16), default=0, help="Worker processes of each Artemis node.")
 @click.option("--members", type=click.IntRange(3, 7), default=3, show_default=True, help="Members of Artemis.")
@@ -136,6 +142,7 @@ def main(
     systems: tuple[str, ...],
     against: str | None,
     client: str,
+    lookups: int,
     runs: int,
     workers: int,
     members: int,
@@ -163,6 +170,8 @@ def main(
     systems = systems or (
         ("artemis", "etcd") if Etcd.version() and not (against or jwt or without_history) else ("artemis",)
     )
+    if lookups and (rates or cap or "etcd" in systems):
+        raise click.UsageError("--lookups needs --against or --system artemis, and excludes --storm and --cap")
     names = {system: f"etcd {Etcd.version()}" if system == "etcd" else "Artemis" for system in systems}
     if jwt:
         names = {"jwt": "Artemis with JWTs", **names}
@@ -171,8 +180,8 @@ def main(
     if against is not None:
         names[against] = f"Artemis {against}"
     is_default = (client, workers, members, seconds["ttl"]) == ("python", 0, 3, TTL_S) and not (tls or rates or cap)
-    if write and not (is_default and list(names) == ["artemis", "etcd"]):
-        raise click.UsageError("--write needs etcd, and allows only --applications, --runs and the durations")
+    if write and not (is_default and [each for each in names if each != against] == ["artemis", "etcd"]):
+        raise click.UsageError("--write needs etcd, and allows only --against, --applications, --runs and durations")
     with scratch(NAME) as directory:
         program = build(directory)
         report = FleetReport(about=machine(directory, "an open-loop generator in Go"), figures={})
@@ -217,7 +226,7 @@ def main(
                     with _cluster(system, directory / f"{system}-{size}-{run}", workers, tls, members) as cluster:
                         if system == "jwt":
                             use_jwts(cluster, size)
-                        life = scenarios.life(program, system, cluster, size, durations, client)
+                        life = scenarios.life(program, system, cluster, size, durations, client, lookups)
                     _report_errors(name, **life.phases)
                     lives[name].append(life)
             click.echo(f"\n{life_table(size, lives)}")
@@ -260,27 +269,33 @@ def _report_errors(run: str, **phases: Phase) -> None:
 
 
 def life_table(applications: int, lives: Mapping[str, Sequence[Life]]) -> str:
-    """One column for each system with the medians of its runs, and the median of the ratios of the first to the second.
+    """One column for each system with the medians of its runs, and the median of the ratios of the first to each other.
 
-    A ratio compares two runs that followed each other, so that a change of the machine's speed cancels out.
+    A ratio compares runs of the same turn, so that a change of the machine's speed cancels out.
     """
-    has_ratio = len(lives) == 2
-    no_ratio = [""] if has_ratio else []
-    phases = next(iter(lives.values()))[0].connections
-    rows = [[f"{applications:,} applications", *lives, *(["ratio"] if has_ratio else [])]]
+    first, *others = lives
+    no_ratio = [""] * len(others)
+    phases = lives[first][0].connections
+    rows = [[f"{applications:,} applications", *lives, *(f"ratio to {name}" for name in others)]]
     for name, figure in ROWS.items():
         if name.startswith(("leader killed", "restarted")) and name.partition(":")[0] not in phases:
             continue
+        if name.startswith("lookups") and not lives[first][0].steady.latencies["lookup"].count:
+            continue
         values = [[figure(life) for life in runs] for runs in lives.values()]
-        ratios = [ours / theirs for ours, theirs in zip(*values, strict=True) if theirs] if has_ratio else []
-        ratio = [f"{median(ratios):.2f}"] if ratios else no_ratio
-        rows.append([name, *(_number(median(each)) for each in values), *ratio])
+        ratios = [_median_ratio(values[0], each) for each in values[1:]]
+        rows.append([name, *(_number(median(each)) for each in values), *ratios])
     for phase in phases:
         spreads = [_spread([life.connections[phase] for life in runs]) for runs in lives.values()]
         rows.append([f"{phase}: connections of the nodes", *spreads, *no_ratio])
     for name, total in TOTALS.items():
         rows.append([name, *(_number(sum(map(total, runs))) for runs in lives.values()), *no_ratio])
     return _table(rows)
+
+
+def _median_ratio(first: Sequence[float], other: Sequence[float]) -> str:
+    ratios = [ours / theirs for ours, theirs in zip(first, other, strict=True) if theirs]
+    return f"{median(ratios):.2f}" if ratios else ""
 
 
 def _spread(runs: Sequence[Sequence[int]]) -> str:

@@ -46,7 +46,7 @@ class Phase(msgspec.Struct, frozen=True):
         counts = sum((Counter(each.counts) for each in seconds), Counter[str]())
         latencies = {
             name: latency([ms / 1000 for each in seconds for ms in each.times.get(name, ())])
-            for name in ("register", "renew", "change")
+            for name in ("register", "renew", "change", "lookup")
         }
         return cls(counts, latencies)
 
@@ -97,6 +97,7 @@ def running(
     seconds: int,
     client: str = "python",
     ttl_s: int = TTL_S,
+    lookups_per_s: int = 0,
 ) -> Iterator[Load]:
     """Let the applications ``numbers`` of a fleet of ``total`` arrive within ``ramp_s``, and stay for ``seconds``."""
     nodes = ",".join(f"{HOST}:{address.http_port}" for address in cluster.addresses.values())
@@ -111,6 +112,8 @@ def running(
     try:
         for first in numbers[::APPLICATIONS_MAX]:
             part = [f"-first={first}", f"-n={min(APPLICATIONS_MAX, numbers.stop - first)}", f"-seconds={seconds}"]
+            if first == numbers.start:
+                part.append(f"-lookups={lookups_per_s}")
             path = cluster.directory / f"load-{first}.jsonl"
             with path.open("wb") as output:
                 environment = {**os.environ, "ARTEMIS_TOKEN": token}

@@ -77,7 +77,13 @@ class Storm(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def life(
-    program: Path, system: str, cluster: Cluster, applications: int, durations: Durations, client: str = "python"
+    program: Path,
+    system: str,
+    cluster: Cluster,
+    applications: int,
+    durations: Durations,
+    client: str = "python",
+    lookups_per_s: int = 0,
 ) -> Life:
     """Measure an idle cluster, the arrival of a fleet, its steady state, and the loss and return of the leader."""
     nodes = _pids(cluster)
@@ -98,6 +104,7 @@ def life(
         seconds=end + COUNT_S,
         client=client,
         ttl_s=durations.ttl,
+        lookups_per_s=lookups_per_s,
     ) as load:
         began = time.monotonic()
         time.sleep(arrived)

@@ -45,7 +45,7 @@ func (c *etcd) drop(conn *grpc.ClientConn) {
 
 func (c *etcd) failOver(string, int, time.Duration) { c.stream = nil; c.drop(c.conn); backOff() }
 
-func (c *etcd) renewalInterval() time.Duration { return *ttl / 3 }
+func (c *etcd) nextRenewal(last time.Time) time.Time { return last.Add(*ttl / 3) }
 
 // A change is one put. It leaves the lease as it is.
 func (c *etcd) registrationRenews() bool { return false }

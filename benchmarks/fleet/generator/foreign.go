@@ -25,7 +25,7 @@ func newForeignClient(app *application, credentials *credentials) registry {
 	return &foreignClient{app, credentials, http.Client{Transport: transport, Timeout: patientTimeout}, app.id % len(nodes)}
 }
 
-func (c *foreignClient) renewalInterval() time.Duration { return *ttl / 3 }
+func (c *foreignClient) nextRenewal(last time.Time) time.Time { return last.Add(*ttl / 3) }
 
 func (c *foreignClient) registrationRenews() bool { return false }
 

@@ -34,6 +34,7 @@ var (
 	ramp      = flag.Duration("ramp", 20*time.Second, "time within which all applications arrive")
 	life      = flag.Duration("life", 300*time.Second, "mean time between two changes of one application")
 	seconds   = flag.Int("seconds", 60, "duration of the run")
+	lookups   = flag.Int("lookups", 0, "linearizable lookups per second, by further Python clients")
 	nodes     []string
 
 	statistics sync.Mutex
@@ -82,7 +83,8 @@ func anotherNode(node int) int { return (node + 1 + rand.Intn(len(nodes)-1)) % l
 type registry interface {
 	register(sent int64) error
 	renew() (alive bool, err error)
-	renewalInterval() time.Duration
+	// nextRenewal is when to renew a lease whose last renewal or registration began at last.
+	nextRenewal(last time.Time) time.Time
 	// registrationRenews tells whether the next renewal is due an interval after a change.
 	registrationRenews() bool
 	// failOver prepares another attempt after this many failed ones, which took elapsed in all, and backs off.
@@ -133,7 +135,7 @@ func retry(client registry, operation string, attempt func() error) {
 func keepRegistered(client registry, registeredAt time.Time) {
 	register := func(sent int64) { retry(client, "register", func() error { return client.register(sent) }) }
 	nextChange := func() time.Time { return time.Now().Add(time.Duration(rand.ExpFloat64() * float64(*life))) }
-	renewAt, changeAt := registeredAt.Add(client.renewalInterval()), nextChange()
+	renewAt, changeAt := client.nextRenewal(registeredAt), nextChange()
 	for {
 		if changeAt.Before(renewAt) {
 			time.Sleep(time.Until(changeAt))
@@ -141,7 +143,7 @@ func keepRegistered(client registry, registeredAt time.Time) {
 			register(began.UnixNano())
 			changeAt = nextChange()
 			if client.registrationRenews() {
-				renewAt = began.Add(client.renewalInterval())
+				renewAt = client.nextRenewal(began)
 			}
 			continue
 		}
@@ -153,7 +155,15 @@ func keepRegistered(client registry, registeredAt time.Time) {
 			increment("lost")
 			register(0)
 		}
-		renewAt = began.Add(client.renewalInterval())
+		renewAt = client.nextRenewal(began)
+	}
+}
+
+// lookUp makes one lookup per second on average, at random times.
+func lookUp(client *python) {
+	for {
+		time.Sleep(inSeconds(rand.ExpFloat64()))
+		client.read(client.watched[0])
 	}
 }
 
@@ -197,6 +207,9 @@ func main() {
 			go client.watch()
 			keepRegistered(client, began)
 		}()
+	}
+	for id := range *lookups {
+		go lookUp(newPython(newApplication(id), credentials).(*python))
 	}
 	out, tick := json.NewEncoder(os.Stdout), time.NewTicker(time.Second)
 	for second := 1; second <= *seconds; second++ {

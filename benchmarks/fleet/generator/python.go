@@ -52,6 +52,9 @@ type python struct {
 	epoch     string
 	sent      int64
 	requestID string
+	// Renewals are sent at beatAt, plus a multiple of beatPeriod. That is 0 unless the last renewal has announced a beat.
+	beatAt     time.Time
+	beatPeriod time.Duration
 }
 
 func newPython(app *application, credentials *credentials) registry {
@@ -196,15 +199,26 @@ func (c *python) renew() (bool, error) {
 	budget := min(5, ttl.Seconds()/6)
 	connect, read := min(connectTimeout.Seconds(), 0.3*budget), min(readTimeout.Seconds(), 0.75*budget)
 	timeout := inSeconds(read * min(1, budget/(connect+read)))
-	_, content, err := c.post("registry/heartbeat.json", jsonType, c.body(c.sent, `,"expectedEpoch":`+c.epoch), timeout, inSeconds(0.9*budget))
+	sentAt := time.Now()
+	headers, content, err := c.post("registry/heartbeat.json", jsonType, c.body(c.sent, `,"expectedEpoch":`+c.epoch), timeout, inSeconds(0.9*budget))
+	if err == nil {
+		var offsetMs, periodMs time.Duration
+		fmt.Sscanf(headers.Get("x-artemis-beat"), "offset=%d, period=%d", &offsetMs, &periodMs)
+		c.beatAt, c.beatPeriod = sentAt.Add(offsetMs*time.Millisecond), periodMs*time.Millisecond
+	}
 	if err == nil && !isSuccess(content) {
 		c.epoch = "0"
 	}
 	return isSuccess(content), err
 }
 
-func (c *python) renewalInterval() time.Duration {
-	return inSeconds(ttl.Seconds() / 3 * (0.8 + 0.2*rand.Float64()))
+func (c *python) nextRenewal(last time.Time) time.Time {
+	interval := inSeconds(ttl.Seconds() / 3 * (0.8 + 0.2*rand.Float64()))
+	due := last.Add(interval)
+	if c.beatPeriod > 0 && c.beatPeriod <= interval/10 {
+		due = due.Add(-(due.Sub(c.beatAt) % c.beatPeriod))
+	}
+	return due
 }
 
 func (c *python) registrationRenews() bool { return true }

@@ -32,7 +32,7 @@ func newSocketClient(app *application, credentials *credentials) registry {
 	return &socketClient{application: app, credentials: credentials, headers: headers, node: app.id % len(nodes)}
 }
 
-func (c *socketClient) renewalInterval() time.Duration { return *ttl / 3 }
+func (c *socketClient) nextRenewal(last time.Time) time.Time { return last.Add(*ttl / 3) }
 
 func (c *socketClient) registrationRenews() bool { return true }
 
