@@ -79,6 +79,7 @@ class LaterNode(_Node):
         extension_ms_max: int = 0,
         address: str | None = None,
         actor: Actor | None = None,
+        linger_ms: int = 0,
     ) -> asyncio.Future[Outcome]:
         return self._later(self._order(command, request, timeout_ms, address))
 

@@ -268,6 +268,7 @@ class _Node:
         extension_ms_max: int = 0,
         address: str | None = None,
         actor: Actor | None = None,
+        linger_ms: int = 0,
     ) -> Outcome:
         outcome = self._order(command, request, timeout_ms, address, actor)
         if self.registry.health.table.verdict_counts["starting"]:

@@ -141,7 +141,7 @@ class Leadership:
         self.timer.after_stall()  # the sockets may be read before the timer fires
         if self.was_busy and self.core.replication.staleness.heard_until((peer,)) < self.timer.stalls.busy_until:
             return
-        self.batcher.add(peer, message.incarnation, message.proposals)
+        self.batcher.add(peer, message.incarnation, message.proposals, self.clock() + message.linger_ms / 1000)
         self._forwarded = True
 
     def on_awaited(self, index: int) -> None:
@@ -268,7 +268,7 @@ class Leadership:
             return None
         if batcher.in_flight and self._last_entry_bytes > self.limits.entry_bytes + ENTRY_OVERHEAD_BYTES:
             return None  # a second oversized entry would delay the message that announces the commit of the first
-        if not batcher.is_due() and not is_overdue:
+        if self._lingers(now) or (not batcher.is_due() and not is_overdue):
             # ``_step_at`` searches the whole state for upcoming expiries, so the cheap conditions come first.
             may_step = clock.is_committed and now >= clock.counted_to + self.timing.lease_step_ms / 1000
             step_due = may_step and now >= self._step_at and clock.due_ms(now) > 0
@@ -283,6 +283,16 @@ class Leadership:
         self._last_entry_bytes = len(entry)
         self._last_entry_at = now
         return entry
+
+    def _lingers(self, now: float) -> bool:
+        """Whether the queued proposals wait for those of other members. If so, schedule the step that ends the wait."""
+        if not len(self.batcher) or now >= self.batcher.linger_until:
+            return False
+        # A process that is short of CPU would wake up far too late.
+        if not self.core.peers() or self.timer.is_starved:
+            return False
+        self.timer.wake_within(self.batcher.linger_until - now)
+        return True
 
     @property
     def _overdue_at(self) -> float:

@@ -8,7 +8,7 @@ A *journal id* is the random id of a node's data directory. The *log format* is 
 *upgrade hold* pins it, so that an upgrade can be rolled back.
 
 Fields are positional. A new field goes last and needs a default, so that the previous release can skip or omit it.
-Earlier releases used tag 30 and a fourth field of ``Forward``: do not give them a new meaning.
+Earlier releases used tag 30: do not give it a new meaning.
 """
 
 from __future__ import annotations
@@ -143,6 +143,8 @@ class Forward(msgspec.Struct, frozen=True, array_like=True, tag=12):
     term: int
     incarnation: int
     proposals: tuple[tuple[int, bytes], ...]
+    linger_ms: int = 0
+    """How long the leader may wait for more proposals before it appends these. The previous release does not wait."""
 
 
 class ReadIndexRequest(msgspec.Struct, frozen=True, array_like=True, tag=13):

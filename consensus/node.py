@@ -73,6 +73,7 @@ class RegistryNode:
         extension_ms_max: int = 0,
         address: str | None = None,
         actor: Actor | None = None,
+        linger_ms: int = 0,
     ) -> asyncio.Future[Outcome]:
         """Replicate ``command``. The future resolves to its outcome on this node, or fails with ``Unavailable``."""
         future: asyncio.Future[Outcome] = self._loop.create_future()
@@ -87,7 +88,14 @@ class RegistryNode:
                 future.set_result(result)
 
         self._engine.proposals.propose(
-            command, request, timeout_ms, resolve, address, extension_ms_max=extension_ms_max, actor=actor
+            command,
+            request,
+            timeout_ms,
+            resolve,
+            address,
+            extension_ms_max=extension_ms_max,
+            actor=actor,
+            linger_ms=linger_ms,
         )
         # The caller has already batched these renewals, so do not wait for another slow event-loop iteration.
         if command.is_renewal and self._engine.timer.is_starved:

@@ -3,7 +3,8 @@
 1. ``Proposals.propose`` accepts a command. ``PendingProposals`` numbers it and holds it until its outcome is known. A
    large one may have to wait first (``backpressure``).
 2. ``Proposals.forward`` passes it to the leader: directly if this node leads, otherwise in a ``Forward`` message.
-3. The leader's ``ProposalBatcher`` combines the proposals of all nodes into log entries (``leadership``).
+3. The leader's ``ProposalBatcher`` combines the proposals of all nodes into log entries (``leadership``). A caller can
+   allow its proposal to *linger* there, so that it shares an entry with those that other nodes send at the same time.
 4. This node applies the entry (``applier``), and ``Proposals.on_applied`` returns the outcome to the caller.
 
 The state machine deduplicates by remembering the highest sequence number applied for each origin. A proposal that
@@ -25,6 +26,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from math import inf
 
 from msgspec.structs import replace
 
@@ -83,7 +85,9 @@ class PendingProposal:
     data: bytes
     deadline: Deadline
     resolve: Resolve
-    catch_up_deadline: float = float("inf")
+    linger_until: float
+    """The leader may wait for other proposals until this monotonic time."""
+    catch_up_deadline: float = inf
     """When the proposal fails if this node is still too far behind to send it."""
     sent: bool = False
     """True once the proposal was given to a leader. From then on it may be applied even if the caller gets an error."""
@@ -105,7 +109,7 @@ class PendingProposals:
         self._sent_to: Target | None = None
         self._sent_seq = 0
         self._last_change_seq = 0  # of the newest proposal that is not a renewal
-        self._soonest = float("inf")  # no pending proposal expires earlier
+        self._soonest = inf  # no pending proposal expires earlier
 
     def __len__(self) -> int:
         return len(self._pending)
@@ -118,7 +122,7 @@ class PendingProposals:
     @property
     def due_at(self) -> float:
         """The earliest time at which a proposal may expire, in monotonic seconds."""
-        return self._soonest if self._pending else float("inf")
+        return self._soonest if self._pending else inf
 
     def add(
         self,
@@ -130,6 +134,7 @@ class PendingProposals:
         address: str | None = None,
         defer: Callable[[int], bool] | None = None,
         actor: Actor | None = None,
+        linger_until: float = -inf,
     ) -> None:
         """Add a proposal. It expires in the log after ``timeout_ms`` of lease time. ``address`` is the client's.
 
@@ -157,7 +162,7 @@ class PendingProposals:
         self._next_seq += 1
         if not command.is_renewal:
             self._last_change_seq = seq
-        self._pending[seq] = PendingProposal(seq, data, deadline, resolve)
+        self._pending[seq] = PendingProposal(seq, data, deadline, resolve, linger_until)
         self._pending_bytes += len(data)
         self._soonest = min(self._soonest, deadline.at)
 
@@ -186,6 +191,10 @@ class PendingProposals:
         self._sent_seq = self._next_seq - 1
         return batch
 
+    def linger_until(self, batch: Sequence[tuple[int, bytes]]) -> float:
+        """Until when all proposals of a batch from ``take_unsent`` may linger, in monotonic seconds."""
+        return min([self._pending[seq].linger_until for seq, _ in batch])
+
     def resolve(self, seq: int, outcome: Outcome) -> None:
         """Complete proposal ``seq`` with its outcome. Earlier pending proposals can no longer be applied, and fail."""
         if seq not in self._pending:
@@ -212,7 +221,7 @@ class PendingProposals:
         late = [pending for pending in self._pending.values() if pending.deadline.has_passed(now)]
         for pending in late:
             self._time_out(pending)
-        self._soonest = min((pending.deadline.at for pending in self._pending.values()), default=float("inf"))
+        self._soonest = min((pending.deadline.at for pending in self._pending.values()), default=inf)
 
     def _time_out(self, pending: PendingProposal) -> None:
         reason = "no quorum confirmed the write in time" if pending.sent else NOT_SENT
@@ -220,7 +229,7 @@ class PendingProposals:
 
     def expire_unsent(self, now: float, reason: str) -> float:
         """Fail the unsent proposals that have waited for ``CATCH_UP_SECONDS``. Returns when the next one is due."""
-        due_at = float("inf")
+        due_at = inf
         for pending in [each for each in self._pending.values() if not each.sent]:
             pending.catch_up_deadline = min(pending.catch_up_deadline, now + CATCH_UP_SECONDS)
             if pending.catch_up_deadline <= now:
@@ -254,6 +263,8 @@ class ProposalBatcher:
         self._in_flight: deque[tuple[int, float]] = deque()  # index, and when it was appended
         self._last_entry_size = 0
         self._gather_steps = 0
+        self.linger_until = -inf
+        """Until when all queued proposals may wait for further ones, in monotonic seconds."""
         self.commits = DurationHistogram()
         """Time from appending each entry until it was committed and applied."""
 
@@ -295,11 +306,15 @@ class ProposalBatcher:
             return self._gather_steps > 0
         return False
 
-    def add(self, origin: str, incarnation: int, batch: Sequence[tuple[int, bytes]]) -> None:
+    def add(
+        self, origin: str, incarnation: int, batch: Sequence[tuple[int, bytes]], linger_until: float = -inf
+    ) -> None:
         """Queue proposals from one origin, dropping duplicates of those already seen in this leadership."""
         highest = self._highest.get((origin, incarnation), 0)
         for seq, data in batch:
             if seq > highest:
+                if not self._queue or linger_until < self.linger_until:
+                    self.linger_until = linger_until
                 self._queue.append(data)
                 highest = seq
         self._highest[(origin, incarnation)] = highest
@@ -372,8 +387,11 @@ class Proposals:
         *,
         extension_ms_max: int = 0,
         actor: Actor | None = None,
+        linger_ms: int = 0,
     ) -> None:
         """Replicate ``command``. ``resolve`` receives the outcome of applying it on this node, or an error.
+
+        ``linger_ms``: how long the leader may wait for other proposals before it appends this one.
 
         Raises ``Unavailable`` or ``InvalidInput`` if the command is rejected immediately; ``resolve`` is then not
         called.
@@ -382,13 +400,15 @@ class Proposals:
         if self.state.registry.log_format < LOG_FORMAT:
             upgrade_hold.require_format(command.required_format(), self.state.registry.log_format, self.digests.holds())
         deadline = self.timer.deadline(timeout_ms, extension_ms_max)
+        linger_until = self.clock() + linger_ms / 1000 if linger_ms else -inf
 
         def add(defer: Callable[[int], bool] | None = None) -> None:
             fixed = deadline
             if self.pace.entry_allowance:
                 # The deadline in the log includes this allowance, so the caller must not get a timeout any earlier.
                 fixed = replace(deadline, extension_min=self.pace.entry_allowance)
-            self.pending.add(command, request, self._lifetime_ms(fixed), fixed, resolve, address, defer, actor)
+            lifetime_ms = self._lifetime_ms(fixed)
+            self.pending.add(command, request, lifetime_ms, fixed, resolve, address, defer, actor, linger_until)
 
         def defer(size: int) -> bool:
             # Renewals are cheap to apply, and leases would expire while they wait.
@@ -470,7 +490,8 @@ class Proposals:
             return  # the connection may be dead; proposals that stay here can still fail as not applied
         self._has_reached_leader = leader == core.node_id or leader in self.outbox.links_up
         if leader == core.node_id:
-            self.batcher.add(leader, self.pending.incarnation, self.pending.take_unsent((core.term, leader, 0, 0), now))
+            if batch := self.pending.take_unsent((core.term, leader, 0, 0), now):
+                self.batcher.add(leader, self.pending.incarnation, batch, self.pending.linger_until(batch))
         elif leader in self.outbox.links_up:
             target = core.term, leader, self.outbox.links_up[leader], core.follower.leader_gaps
             self._send_forward(leader, self.pending.take_unsent(target, now))
@@ -485,7 +506,8 @@ class Proposals:
             while batch and (not part or size + len(batch[0][1]) <= self.limits.command_bytes_max):
                 part.append(batch.pop(0))
                 size += len(part[-1][1])
-            self.outbox.send(leader, Forward(self.core.term, self.pending.incarnation, tuple(part)))
+            linger_ms = int(1000 * max(0.0, self.pending.linger_until(part) - self.clock()))
+            self.outbox.send(leader, Forward(self.core.term, self.pending.incarnation, tuple(part), linger_ms))
 
     def on_applied(self, entry: Entry, outcomes: Sequence[Outcome | None]) -> None:
         """Complete this node's proposals in ``entry``. An outcome is None if its proposal is a duplicate."""

@@ -125,7 +125,7 @@ class Timer:
         self._tick = tick
         self._timer: TimerHandle | None = None
         self._postponed: TimerHandle | None = None
-        self._due = self._early_from = float("inf")
+        self._due = self._early_from = self._postponed_to = float("inf")
 
     def wake(self) -> None:
         """Schedule one call of ``step`` for the next event-loop iteration."""
@@ -135,8 +135,13 @@ class Timer:
 
     def wake_within(self, seconds: float) -> None:
         """Schedule a step in ``seconds``, unless another step runs first. Unlike ``set_by``, this causes no tick."""
-        if self._postponed is None:
-            self._postponed = self._scheduler.call_later(seconds + LATE_SECONDS, self.step_now)
+        at = self._clock() + seconds
+        if self._postponed is not None:
+            if self._postponed_to <= at + LATE_SECONDS:
+                return
+            self._postponed.cancel()
+        self._postponed_to = at
+        self._postponed = self._scheduler.call_later(seconds + LATE_SECONDS, self.step_now)
 
     @property
     def is_starved(self) -> bool:

@@ -50,6 +50,7 @@ from artemis.api.service.regions.failover import FailoverService
 from artemis.api.service.regions.service import RegionService
 from artemis.api.service.registration.checks import CheckService
 from artemis.api.service.registration.missed import MissedRenewals
+from artemis.api.service.registration.renewals import RenewalBatcher
 from artemis.api.service.registration.service import RegistrationService
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.counts import ServiceCounter
@@ -98,8 +99,9 @@ class ServiceLayer:
         self.feed = ChangeFeed(node, resources)
         self.validator = validator = WriteValidator(node, settings, placement, self.authorizer)
         missed = MissedRenewals(node, resources)
-        self.registration = RegistrationService(node, settings, validator, self.consistency, missed)
-        self.checks = CheckService(node, validator, self.consistency, missed)
+        renewals = RenewalBatcher(node, now_ms)
+        self.registration = RegistrationService(node, settings, validator, self.consistency, missed, renewals)
+        self.checks = CheckService(node, validator, self.consistency, missed, now_ms)
         self.imports = ImportReads(node, self.clock)
         self.catalog = CatalogReads(node)
         self.router = Router(filters)
@@ -131,7 +133,6 @@ class ServiceLayer:
         self.failover = FailoverService(node, self.authorizer)
         self.cluster = ClusterService(node, settings, self.consistency)
         self.wakeups = wakeups = Wakeups(node, resources.queue)
-        renewals = self.registration.renewals
         self.sessions = SessionService(node, settings, self.authorizer, renewals, self.watches, wakeups)
         self.locks = LockService(node, settings, self.authorizer, self.sessions, wakeups)
         self.primaries = PrimaryService(node, self.authorizer)
@@ -154,7 +155,14 @@ class ServiceLayer:
         self.apply = ApplyService(node, services)
         self.definitions = DefinitionReads(node, self.authorizer, settings.region_id)
         shared = SharedServices(
-            self.authorizer, validator, self.registration, self.checks, self.traffic, self.keys, self.sessions
+            self.authorizer,
+            validator,
+            self.registration,
+            self.checks,
+            self.traffic,
+            self.keys,
+            self.sessions,
+            self.clock,
         )
         self.consul = ConsulServices(node, settings, shared)
         self.silent_proxies = SilentProxies(node, self.clock, processes)

@@ -9,6 +9,11 @@ chance. So each heartbeat has a *patience*, the longest time for which it may be
 A heartbeat at a quiet node is therefore proposed at once. The response always follows the commit. The results of TTL
 checks and the renewals of sessions are heartbeats too.
 
+Every member pays for every log entry, so the nodes also share a *beat*: a moment every ``BEAT_MS`` of the wall clock.
+If a beat comes early enough before a heartbeat is due, the node proposes at the beat instead, and lets the proposal
+*linger* at the leader for those of the other nodes. A node whose clock differs merely gets an entry of its own.
+Responses announce the beat, so that clients can renew just before one and hardly wait.
+
 Clients that send back to back have no patience, so they share commits by group commit instead: a heartbeat that is due
 waits briefly for the commit in flight, and then for the clients of that commit to return with their next heartbeats.
 Without the second wait, the clients would form two groups with alternating commits.
@@ -25,6 +30,14 @@ from contextvars import Context
 from math import inf
 
 PATIENCE_S_MAX = 0.4
+BEAT_MS = 380
+LINGER_S = 0.015
+"""How long after a beat the leader waits for the other nodes. A beat and this wait fit into ``PATIENCE_S_MAX``."""
+LEAD_MS = 30
+"""How long before a beat clients should arrive at the latest. It covers their timers and the jitter of the network."""
+ARRIVALS_PER_MS = 10
+"""The rate at which clients should arrive before a beat. Their requests then take a fraction of the event loop,
+so that a large fleet does not hold up other requests."""
 EXPIRY_MARGIN_MS = 1_000
 """Covers the lag of the applied lease clock. A heartbeat this close to its expiry is never delayed."""
 COMMIT_WAIT_S_MAX = 0.2
@@ -50,9 +63,11 @@ def patience_s(idle_s: float, timeout_ms: int, expires_in_ms: int) -> float:
 class Pacer:
     """Decides when the waiting heartbeats of one kind are proposed. Times are on the clock of the event loop."""
 
-    def __init__(self, propose_waiting: Callable[[], Awaitable[None]]) -> None:
-        """``propose_waiting`` proposes all heartbeats whose handlers wait."""
+    def __init__(self, propose_waiting: Callable[[int], Awaitable[None]], now_ms: Callable[[], int]) -> None:
+        """``propose_waiting`` proposes all heartbeats whose handlers wait, and gets the milliseconds for which they may
+        linger. ``now_ms``: the wall clock."""
         self._propose_waiting = propose_waiting
+        self._now_ms = now_ms
         self._join_deferred: Callable[[], None] | None = None
         self._count = 0
         """The number of waiting heartbeats."""
@@ -63,6 +78,12 @@ class Pacer:
         self._due_at = inf
         """When the next proposal is made."""
         self._timer: asyncio.TimerHandle | None = None
+        self._may_linger_until = -inf
+        """Until when the next proposal may linger, if it is made at a beat."""
+        self._lingers_until = -inf
+        """Until when the last proposal lingers."""
+        self._announced = 0
+        """The number of clients that have been told the beat since the last proposal."""
         self._proposed_at = self._committed_at = -inf
         self._expected_count = 0
         """The number of clients that sent back to back during the last commit, and are expected to send again."""
@@ -85,10 +106,28 @@ class Pacer:
             self._patience = patience
             self._set_timer(loop)
 
+    def announce(self, age_s: float) -> int:
+        """Choose a moment shortly before a beat, at which a client should arrive with its further heartbeats.
+
+        Returns the milliseconds from the arrival of its current heartbeat, ``age_s`` ago, to that moment. The client
+        counts them from when it sent the heartbeat, so the delay of the network cancels out.
+        """
+        self._announced += 1
+        lead_ms = LEAD_MS + self._announced // ARRIVALS_PER_MS % (BEAT_MS - LEAD_MS)
+        arrived_ms = self._now_ms() - round(age_s * 1000)
+        return (-lead_ms - arrived_ms) % BEAT_MS
+
     def _set_timer(self, loop: asyncio.AbstractEventLoop) -> None:
         """Move the next proposal forward if the waiting heartbeats require that. It is never postponed."""
+        now = loop.time()
         due_at = self._proposed_at + self._patience
-        if self._in_flight and self._count:  # wait for the commit in flight
+        may_linger_until = -inf
+        if now < due_at < inf:
+            beat_at = now + (BEAT_MS - self._now_ms() % BEAT_MS) / 1000
+            if beat_at + LINGER_S <= due_at:
+                due_at, may_linger_until = beat_at, beat_at + LINGER_S
+        # Wait for the commit in flight, unless it still lingers: a further proposal ends that, and shares its entry.
+        if self._in_flight and self._count and now >= self._lingers_until:
             due_at = max(due_at, self._hold_until)
         elif 0 < self._count < self._expected_count:  # wait for the clients of the last commit to return
             due_at = max(due_at, min(self._hold_until, self._committed_at + RETURN_WAIT_S_MAX))
@@ -96,7 +135,8 @@ class Pacer:
             return
         if self._timer is not None:
             self._timer.cancel()
-        if due_at > loop.time():
+        self._may_linger_until = may_linger_until
+        if due_at > now:
             self._due_at = due_at
             self._timer = loop.call_at(due_at, self._on_due, loop)
         else:
@@ -117,11 +157,14 @@ class Pacer:
             self._join_deferred = None
             if join is not None:
                 join()
+            now = loop.time()
+            # A heartbeat with less patience may have joined since the timer was set.
+            self._lingers_until = min(self._may_linger_until, self._proposed_at + self._patience)
             # Heartbeats that arrive from now on wait for the next proposal.
-            self._proposed_at = loop.time()
-            self._count = 0
+            self._proposed_at = now
+            self._count = self._announced = 0
             self._due_at = self._patience = self._hold_until = inf
-            await self._propose_waiting()
+            await self._propose_waiting(int(1000 * max(0.0, self._lingers_until - now)))
         finally:
             self._in_flight.discard(asyncio.current_task(loop))
 

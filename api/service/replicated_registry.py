@@ -44,10 +44,12 @@ class ReplicatedRegistry(Protocol):
         extension_ms_max: int = 0,
         address: str | None = None,
         actor: Actor | None = None,
+        linger_ms: int = 0,
     ) -> Awaitable[Outcome]:
         """Commit a command, and return the outcome of applying it on this node.
 
         ``address`` and ``actor``: IP address and identity of the client, for the history.
+        ``linger_ms``: how long the leader may wait for other commands to share the log entry.
 
         Raises ``Unavailable``. The error is definite only if the proposal has not left this node.
         """

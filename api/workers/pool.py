@@ -68,6 +68,7 @@ class NodeCalls:
         request: RequestId | None,
         address: str | None,
         actor: Actor | None,
+        linger_ms: int,
         deadline: float,
         extension_ms_max: int,
     ) -> Awaitable[Outcome]:
@@ -79,6 +80,7 @@ class NodeCalls:
             extension_ms_max=extension_ms_max,
             address=address,
             actor=actor,
+            linger_ms=linger_ms,
         )
 
     def barrier(self, deadline: float, extension_ms_max: int) -> Awaitable[None]:

@@ -143,11 +143,12 @@ class Replica:
         extension_ms_max: int = 0,
         address: str | None = None,
         actor: Actor | None = None,
+        linger_ms: int = 0,
     ) -> Awaitable[Outcome]:
         if self._silent_s() > BEHIND_SECONDS:  # the client can then safely try another node
             raise Unavailable(SILENT, definite=True)
         left = Deadline(timeout_ms, None, extension_ms_max)
-        return self._call("propose", (command, request, address, actor), _OUTCOME, left, writes=True)
+        return self._call("propose", (command, request, address, actor, linger_ms), _OUTCOME, left, writes=True)
 
     async def barrier(self, *, timeout_ms: int, extension_ms_max: int = 0) -> None:
         left = Deadline(timeout_ms, None, extension_ms_max)

@@ -9,6 +9,7 @@ from artemis.consensus.engine import APPLY_WAIT_SECONDS
 from artemis.consensus.leadership import ANNOUNCE_RENEWALS_SECONDS, ANNOUNCE_SECONDS
 from artemis.consensus.messages import AppendEntries
 from artemis.consensus.timer import LATE_SECONDS, STALL_SECONDS
+from artemis.outcomes import Renewed
 from tests.simulation.harness.clients import FOREVER_MS, register
 from tests.simulation.harness.cluster import Cluster
 from tests.simulation.harness.directed import SERVICE, engine_of, followers_of, leader_of, names_on, settle
@@ -163,3 +164,52 @@ def test_a_write_that_could_not_be_forwarded_leaves_with_the_next_message_of_the
         run_until(cluster, lambda: follower.core.elections.has_live_leader)
         cluster.world.run_for(4 * HOP_S + 2 * SYNC_S)
         assert len(follower.proposals.pending) == 0
+
+
+LINGER_MS = 15
+
+
+def linger(cluster, node, ends, linger_ms=LINGER_MS):
+    """Propose a renewal, and later append to ``ends`` when it was applied, and in which entry."""
+    engine = engine_of(cluster, node)
+
+    def resolve(outcome):
+        assert isinstance(outcome, Renewed)
+        ends.append((cluster.world.now, engine.state.registry.applied_index))
+
+    engine.proposals.propose(Renew((1,)), None, 2_000, resolve, linger_ms=linger_ms)
+
+
+@pytest.mark.parametrize("members", [3, 5])
+def test_proposals_of_all_members_share_an_entry_if_they_may_linger(members):
+    cluster = new_cluster(members)
+    rng = cluster.world.stream("beats")
+    for _ in range(5):
+        ends = []
+        for node in rng.sample(list(cluster.members), members):
+            linger(cluster, node, ends)
+            cluster.world.run_for(0.002)
+        cluster.world.run_for(0.3)
+        assert (len(ends), len({index for _, index in ends})) == (members, 1)
+
+
+def test_no_proposal_waits_for_longer_than_it_may_linger_whatever_else_is_queued():
+    cluster = new_cluster()
+    rng = cluster.world.stream("proposals")
+    proposals = []
+    for _ in range(3 * WRITES):
+        ends, linger_ms, node = [], rng.choice([0, 4, LINGER_MS, 100]), rng.choice(cluster.members)
+        proposals.append((ends, cluster.world.now + linger_ms / 1000))
+        linger(cluster, node, ends, linger_ms)
+        cluster.world.run_for(rng.uniform(0, 0.02))
+    cluster.world.run_for(0.2)
+    for [(ended_at, _)], latest in proposals:
+        assert ended_at <= latest + 2 * LATE_SECONDS + 4 * HOP_S + 2 * SYNC_S
+
+
+def test_a_single_member_has_nobody_to_linger_for():
+    cluster = new_cluster(1)
+    ends = []
+    linger(cluster, leader_of(cluster), ends)
+    cluster.world.run_for(2 * SYNC_S)
+    assert ends

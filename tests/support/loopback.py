@@ -143,6 +143,7 @@ class LoopbackNode:
         extension_ms_max: int = 0,
         address: str | None = None,
         actor: Actor | None = None,
+        linger_ms: int = 0,
     ) -> Outcome:
         await self._delay(timeout_ms, extension_ms_max)
         if self.cluster.leader_id is None:

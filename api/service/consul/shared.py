@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from artemis.api.service.access.auth import Authorizer
+from artemis.api.service.clock import WallClock
 from artemis.api.service.coordination.keys import KeyService
 from artemis.api.service.coordination.sessions import SessionService
 from artemis.api.service.registration.checks import CheckService
@@ -23,3 +24,4 @@ class SharedServices(NamedTuple):
     traffic: TrafficService
     keys: KeyService
     sessions: SessionService
+    clock: WallClock

@@ -49,7 +49,7 @@ class RegistrationStore:
         self._services = services
         self._settings = settings
         self._reports = Batcher[CheckReport, Reported](
-            node, lambda reports, _: ReportChecks(reports), Reported, TTL_BATCH_MAX
+            node, services.clock.now_ms, lambda reports, _: ReportChecks(reports), Reported, TTL_BATCH_MAX
         )
 
     def reading(self, scope: ServiceScope | None) -> Reading:

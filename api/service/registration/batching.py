@@ -78,11 +78,12 @@ class Batcher(Generic[Item, Result]):
     def __init__(
         self,
         node: ReplicatedRegistry,
+        now_ms: Callable[[], int],
         command: Callable[[tuple[Item, ...], list[int]], Command],
         expected: type[Result],
         items_max: int,
     ) -> None:
-        """``command`` builds the command of a batch from its items and its ``sizes``."""
+        """``now_ms``: the wall clock. ``command`` builds the command of a batch from its items and its ``sizes``."""
         self._node = node
         self._command = command
         self._expected = expected
@@ -90,7 +91,7 @@ class Batcher(Generic[Item, Result]):
         self._waiting: list[Batch[Item, Result]] = []
         self._open: dict[tuple[str, int, int], Batch[Item, Result]] = {}
         """The newest waiting batch for each kind of item, class of similar timeouts, and ``extension_ms_max``."""
-        self.pacer = Pacer(self._propose_waiting)
+        self.pacer = Pacer(self._propose_waiting, now_ms)
 
     async def commit(
         self, items: list[Item], left: Deadline, patience: float = 0.0, *, kind: str = ""
@@ -121,16 +122,16 @@ class Batcher(Generic[Item, Result]):
             batch.deadline = deadline
         return batch
 
-    async def _propose_waiting(self) -> None:
+    async def _propose_waiting(self, linger_ms: int) -> None:
         batches = self._waiting
         self._waiting = []
         self._open = {}
         if len(batches) == 1:  # the usual case, which needs no further task
-            await self._propose(batches[0])
+            await self._propose(batches[0], linger_ms)
         else:
-            await asyncio.gather(*map(self._propose, batches))
+            await asyncio.gather(*[self._propose(batch, linger_ms) for batch in batches])
 
-    async def _propose(self, batch: Batch[Item, Result]) -> None:
+    async def _propose(self, batch: Batch[Item, Result], linger_ms: int) -> None:
         # An unexpected exception must end the wait of the callers too.
         outcome: Result | ArtemisError = Unavailable("internal error; see the log of the node", definite=False)
         try:
@@ -139,7 +140,7 @@ class Batcher(Generic[Item, Result]):
             if left.extended_ms(self._node) <= 0:
                 raise Unavailable("the deadline passed before the write was sent", definite=True)
             command = self._command(tuple(batch.items), batch.sizes)
-            outcome = await commit(self._node, CallContext(left), command, self._expected)
+            outcome = await commit(self._node, CallContext(left), command, self._expected, linger_ms=linger_ms)
         except ArtemisError as exc:
             outcome = exc.with_traceback(None)
         finally:

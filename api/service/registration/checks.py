@@ -50,14 +50,19 @@ class CheckService:
     """The operations on checks. Writes raise ``ArtemisError`` if they fail, and return the revision."""
 
     def __init__(
-        self, node: ReplicatedRegistry, validator: WriteValidator, consistency: ReadConsistency, missed: MissedRenewals
+        self,
+        node: ReplicatedRegistry,
+        validator: WriteValidator,
+        consistency: ReadConsistency,
+        missed: MissedRenewals,
+        now_ms: Callable[[], int],
     ) -> None:
         self._node = node
         self._validator = validator
         self._consistency = consistency
         self._missed = missed
         self._reports = Batcher[TtlResult, Reported](
-            node, lambda results, _: ReportTtl(results), Reported, TTL_BATCH_MAX
+            node, now_ms, lambda results, _: ReportTtl(results), Reported, TTL_BATCH_MAX
         )
 
     # TTL checks

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -61,9 +61,9 @@ class RenewalBatcher:
     Their argument ``left`` is the time that the request has left, from ``Deadline.remaining``.
     """
 
-    def __init__(self, node: ReplicatedRegistry) -> None:
+    def __init__(self, node: ReplicatedRegistry, now_ms: Callable[[], int]) -> None:
         self._node = node
-        self._batcher = Batcher[int, Renewed](node, self._shared_command, Renewed, BATCH_LEASES_MAX)
+        self._batcher = Batcher[int, Renewed](node, now_ms, self._shared_command, Renewed, BATCH_LEASES_MAX)
         self.pacer = self._batcher.pacer
 
     async def renew(

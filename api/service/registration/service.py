@@ -79,6 +79,7 @@ class RegistrationService:
         validator: WriteValidator,
         consistency: ReadConsistency,
         missed: MissedRenewals,
+        renewals: RenewalBatcher,
     ) -> None:
         self._node = node
         self._settings = settings
@@ -89,7 +90,7 @@ class RegistrationService:
         self.warnings = Counter[WarningReason]()
         """How often each kind of warning was sent."""
         self.missed = missed
-        self.renewals = RenewalBatcher(node)
+        self.renewals = renewals
 
     async def register(
         self,

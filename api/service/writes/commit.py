@@ -48,6 +48,8 @@ async def commit(
     command: Command,
     expected: type[T] | tuple[type[T], ...],
     key: RequestId | None = None,
+    *,
+    linger_ms: int = 0,
 ) -> T:
     """Commit ``command``, and return its outcome once this node has applied it.
 
@@ -66,6 +68,7 @@ async def commit(
         extension_ms_max=left.extension_ms_max,
         address=call.address,
         actor=call.actor_of(command),
+        linger_ms=linger_ms,
     )
     if is_optimistic and isinstance(outcome, Aborted):
         raise Outdated

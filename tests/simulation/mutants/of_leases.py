@@ -6,13 +6,15 @@ from typing import Any
 
 import pytest
 
+from artemis.api.service.pacing import Pacer
 from artemis.commands import Entry
 from artemis.consensus import lease_clock
 from artemis.consensus.lease_clock import LeaseClock
+from artemis.consensus.proposals import ProposalBatcher
 from artemis.leases import table
 from artemis.leases.table import LeaseTable
 from artemis.registry import Registry
-from tests.simulation.mutants.mutant import Named, Seeds, faults, mutant
+from tests.simulation.mutants.mutant import Named, Seeds, faults, mutant, rewrite
 
 CLOCK = "moves the lease clock"
 EARLY = "its lease can have ended|too early"
@@ -146,3 +148,26 @@ def let_an_old_lease_renew_its_successor(patch: pytest.MonkeyPatch) -> None:
         return guarded(self, lease_id, clock_ms) or (lease_id < newest and guarded(self, newest, clock_ms))
 
     patch.setattr(LeaseTable, "renew", any_epoch)
+
+
+# the delay of renewals
+
+LINGER = Named(
+    "simulation/test_commit_path.py::test_no_proposal_waits_for_longer_than_it_may_linger_whatever_else_is_queued"
+)
+PATIENCE = Named("unit/api/service/test_pacing.py::test_the_delay_is_a_small_part_of_the_idle_time_and_of_the_timeout")
+
+
+@mutant("P4", "proposals.ProposalBatcher.add", LINGER)
+def linger_for_as_long_as_the_first_proposal_allows(patch: pytest.MonkeyPatch) -> None:
+    rewrite(patch, ProposalBatcher.add, " or linger_until < self.linger_until", "")
+
+
+@mutant("P4", "pacing.Pacer._propose", PATIENCE)
+def linger_beyond_the_patience_of_a_late_heartbeat(patch: pytest.MonkeyPatch) -> None:
+    rewrite(patch, Pacer._propose, "self._proposed_at + self._patience", "inf")
+
+
+@mutant("P4", "pacing.Pacer._set_timer", PATIENCE)
+def hold_an_urgent_heartbeat_behind_a_lingering_proposal(patch: pytest.MonkeyPatch) -> None:
+    rewrite(patch, Pacer._set_timer, " and now >= self._lingers_until", "")

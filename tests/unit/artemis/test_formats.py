@@ -164,15 +164,15 @@ def test_a_released_log_gives_the_digest_and_snapshot_that_its_release_gave(numb
     assert frozen_bytes(registry) == golden["snapshot", number, "state"]
 
 
-def test_a_forward_of_the_previous_release_has_a_further_field() -> None:
+def test_the_previous_release_reads_the_linger_of_a_forward() -> None:
     class Released(msgspec.Struct, array_like=True, tag=12):
         term: int
         incarnation: int
         proposals: tuple[tuple[int, bytes], ...]
         linger_ms: int = 0
 
-    data = messages.encode(messages.Forward(1, 2, ((3, b"x"),)))
-    assert msgspec.msgpack.decode(data, type=Released) == Released(1, 2, ((3, b"x"),))
+    data = messages.encode(messages.Forward(1, 2, ((3, b"x"),), 15))
+    assert msgspec.msgpack.decode(data, type=Released) == Released(1, 2, ((3, b"x"),), 15)
     assert messages.decode(msgspec.msgpack.encode(Released(1, 2, ()))) == messages.Forward(1, 2, ())
 
 

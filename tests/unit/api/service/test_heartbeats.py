@@ -39,7 +39,7 @@ async def test_heartbeats_of_one_turn_are_one_command_and_each_learns_what_is_mi
     keys = await registered(node, 30)
     node.follows = False  # it still knows the two that end now
     await cluster["n2"].propose(Unregister((keys[7], keys[21])), timeout_ms=BUDGET_MS)
-    beats = RenewalBatcher(node)
+    beats = RenewalBatcher(node, lambda: 0)
     answers = await asyncio.gather(*(beats.renew(keys[at : at + 3], (), Deadline(BUDGET_MS)) for at in range(0, 30, 3)))
     assert [list(answer.missing) for answer in answers] == [[], [], [1], [], [], [], [], [0], [], []]
     shared, *again = node.proposed
@@ -51,7 +51,7 @@ async def test_heartbeats_of_one_turn_are_one_command_and_each_learns_what_is_mi
 async def test_a_heartbeat_with_another_budget_or_a_condition_has_its_own_command() -> None:
     node = LoopbackCluster()["n1"]
     keys = await registered(node, 3)
-    beats = RenewalBatcher(node)
+    beats = RenewalBatcher(node, lambda: 0)
     await asyncio.gather(
         beats.renew([keys[0]], (), Deadline(BUDGET_MS)),
         beats.renew([keys[1]], (), Deadline(BUDGET_MS // 10)),
@@ -66,7 +66,7 @@ async def test_commands_are_bounded_and_a_client_that_gives_up_takes_nobody_with
     monkeypatch.setattr(renewals, "BATCH_LEASES_MAX", 10)
     node = LoopbackCluster()["n1"]
     keys = await registered(node, 20)
-    beats = RenewalBatcher(node)
+    beats = RenewalBatcher(node, lambda: 0)
     tasks = [asyncio.create_task(beats.renew([key], (), Deadline(BUDGET_MS))) for key in keys]
     await asyncio.sleep(0)
     tasks[0].cancel()
@@ -78,7 +78,7 @@ async def test_commands_are_bounded_and_a_client_that_gives_up_takes_nobody_with
 async def test_all_learn_whether_the_renewal_may_have_happened() -> None:
     node = LoopbackCluster()["n1"]
     keys = await registered(node, 2)
-    beats = RenewalBatcher(node)
+    beats = RenewalBatcher(node, lambda: 0)
     node.loses_answers = 1
     answers = await asyncio.gather(
         *(beats.renew([key], (), Deadline(BUDGET_MS)) for key in keys), return_exceptions=True
@@ -90,7 +90,7 @@ async def test_a_heartbeat_that_a_stall_made_too_old_is_not_sent(monkeypatch: py
     node = LoopbackCluster()["n1"]
     keys = await registered(node, 1)
     loop = asyncio.get_running_loop()
-    beat = asyncio.create_task(RenewalBatcher(node).renew(keys, (), Deadline(BUDGET_MS)))
+    beat = asyncio.create_task(RenewalBatcher(node, lambda: 0).renew(keys, (), Deadline(BUDGET_MS)))
     await asyncio.sleep(0)
     now = loop.time
     monkeypatch.setattr(loop, "time", lambda: now() + BUDGET_MS / 1000)
@@ -109,7 +109,7 @@ async def test_a_session_is_renewed_beside_any_heartbeat(instances):
     session = node.registry.sessions.find("s")
     deadline_ms = session.deadline_ms
     cluster.advance(3_000)
-    beats = RenewalBatcher(node)
+    beats = RenewalBatcher(node, lambda: 0)
     exists, heartbeat = await asyncio.gather(
         beats.renew_session(session.lease_id, deadline_ms, Deadline(BUDGET_MS)),
         beats.renew(keys, (), Deadline(BUDGET_MS)),
