@@ -129,8 +129,8 @@ def test_all_nodes_are_probed_once_and_together_while_the_read_still_waits(site,
                 raise httpx.ReadTimeout("timed out")
             return site._handle(request)
 
-        # The attempts run out, and not the time, so that every node is tried however busy the machine is.
-        unhurried = replace(policy, budget_s=60, backoff_max_s=0.001)
+        # The attempts run out, and not the time, so that each node is tried and can respond on a busy machine.
+        unhurried = replace(policy, budget_s=60, read_timeout_s=30, backoff_max_s=0.001)
         return ArtemisClient(urls, policy=unhurried, transport=httpx.MockTransport(handle))
 
     monkeypatch.setattr(site, "_connect", connect)
