@@ -170,3 +170,6 @@ interruption for as long as it lasts, and no longer prevents or ends an interrup
 served last stays the last one while its status is not ``up``."""
 WALL_TIMES: Final = 13
 """The state records the pauses of the lease clock, so that past times on it can be reported (``wall_times``)."""
+AFFECTED_LOCKS: Final = 13
+"""A change of an instance queues the locks that it can affect for review, not all locks of its service. Snapshots and
+digests contain that queue (``coordination.locks``)."""

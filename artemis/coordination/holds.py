@@ -65,6 +65,12 @@ def has_held_check(record: Record, state: State) -> bool:
     return any(status.verdict == "held" for status in _node_statuses(record, state))
 
 
+def is_any_held(state: State) -> bool:
+    """Whether any lease, or any check of an instance or a Consul node, is held."""
+    census = state.part(Health).census
+    return any(held.count(None) for held in (state.part(Catalog).leases.table.held, census.held, census.held_records))
+
+
 def failed_tests(key: InstanceKey, state: State) -> frozenset[LivenessTest]:
     """The tests that a held instance has failed. A successor has to pass one of them."""
     record = find_unexpired(key, state)

@@ -14,15 +14,16 @@ A claim *relies on a hold* if its instance has timed out, and is listed only bec
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, islice
 from operator import attrgetter
+from typing import TypeVar
 
 from msgspec.structs import replace
 
 from artemis import formats
 from artemis.catalog.part import Catalog
-from artemis.changes import ChangeHistory
+from artemis.changes import ChangeHistory, InstanceChange
 from artemis.coordination import holds
 from artemis.coordination.commands import Acquire, Detach, HoldsLock, Release, Revoke
 from artemis.coordination.model import (
@@ -37,9 +38,13 @@ from artemis.coordination.sessions import Sessions
 from artemis.errors import DataDamaged
 from artemis.leases.queues import LeaseQueue
 from artemis.leases.table import deadline_after
+from artemis.model import InstanceKey
 from artemis.outcomes import Coordinated, Outcome, RefusalReason, Refused
 from artemis.part import Part, Section, SectionReader, State
+from artemis.ring import Compacted
 from artemis.sorted_names import SortedNames
+
+Subject = TypeVar("Subject", str, InstanceKey)
 
 WORK_MAX = 5_000
 """Maximum number of locks reviewed, and of revoked tenures ended, per log entry. Part of the log format, like
@@ -81,6 +86,8 @@ class Locks(Part):
         self._of_session: dict[str, dict[str, LockClaim]] = {}
         self._of_service: dict[str, Counter[str]] = {}
         """For each service, the locks whose claims name its instances, with the number of those claims."""
+        self._of_instance: dict[InstanceKey, Counter[str]] = {}
+        """For each instance, the locks whose claims name it, with the number of those claims."""
         self._by_token: dict[int, LockClaim] = {}
         self._ending = LeaseQueue()
         """Tokens of revoked tenures, by the time at which they end."""
@@ -280,9 +287,7 @@ class Locks(Part):
                 self._ending = LeaseQueue()
             return
         self._end_revoked(state)
-        changed = state.part(ChangeHistory).changed_in_entry(self._of_service, state)
-        for service_id in changed + holds.changed_services(self._of_service, state):
-            self._to_review |= dict.fromkeys(sorted(self._of_service[service_id]))
+        self._queue_locks_of_changes(state)
         if self.blocked_until_ms:
             return
         for name in list(islice(self._to_review, WORK_MAX)):
@@ -296,6 +301,34 @@ class Locks(Part):
 
     def needs_clock(self) -> bool:
         return self.blocked_until_ms > 0
+
+    def _queue_locks_of_changes(self, state: State) -> None:
+        """Queue for review the locks that this entry's changes of instances may affect."""
+        changed = state.part(ChangeHistory).changed_in_entry(self._of_service, state)
+        changed += holds.changed_services(self._of_service, state)
+        affected = self._affected_locks(changed, state) if changed else {}
+        for service_id in changed:
+            self._to_review |= dict.fromkeys(sorted(affected[service_id]))
+
+    def _affected_locks(self, service_ids: list[str], state: State) -> Mapping[str, Iterable[str]]:
+        """For each of the changed services, the locks whose review may have an effect."""
+        if state.log_format < formats.AFFECTED_LOCKS or state.enters_format(formats.AFFECTED_LOCKS):
+            return self._of_service
+        changes = state.part(ChangeHistory).ring.since(state.revision_before_entry)
+        if isinstance(changes, Compacted):
+            return self._of_service
+
+        affected = {service_id: set[str]() for service_id in service_ids}
+        keys = {change.key for change in changes if isinstance(change, InstanceChange)}
+        for key in keys.union(holds.changed_instances(state)):
+            if key in self._of_instance:
+                affected[key.service_id].update(self._of_instance[key])
+        if holds.is_any_held(state):
+            # Whether a held holder yields to a waiter also depends on the checks of their Consul nodes. When those
+            # change, only one instance of each service may be published.
+            for service_id, names in affected.items():
+                names.update(name for name in self._of_service[service_id] if self.by_name[name].waiters)
+        return affected
 
     def _end_revoked(self, state: State) -> None:
         ended = 0
@@ -384,6 +417,7 @@ class Locks(Part):
             self._checksum -= replaced.checksum()
         elif claim.instance is not None:
             self._of_service.setdefault(claim.instance.service_id, Counter())[claim.lock] += 1
+            self._of_instance.setdefault(claim.instance, Counter())[claim.lock] += 1
         self._checksum += claim.checksum()
         self._claims[claim.lock, claim.session_id] = claim
         self._of_session.setdefault(claim.session_id, {})[claim.lock] = claim
@@ -413,12 +447,8 @@ class Locks(Part):
 
     def _unindex_instance(self, claim: LockClaim) -> None:
         if claim.instance is not None:
-            counts = self._of_service[claim.instance.service_id]
-            counts[claim.lock] -= 1
-            if not counts[claim.lock]:
-                del counts[claim.lock]
-            if not counts:
-                del self._of_service[claim.instance.service_id]
+            _uncount(self._of_service, claim.instance.service_id, claim.lock)
+            _uncount(self._of_instance, claim.instance, claim.lock)
 
     # Digests, snapshots and backups
 
@@ -460,6 +490,15 @@ class Locks(Part):
             grace_ms = max(grace_ms, RESTORE_GRACE_MS_MIN)
         if grace_ms := min(grace_ms, RESTORE_GRACE_MS_MAX):
             self.blocked_until_ms = deadline_after(state.clock_ms, grace_ms)
+
+
+def _uncount(index: dict[Subject, Counter[str]], subject: Subject, lock: str) -> None:
+    counts = index[subject]
+    counts[lock] -= 1
+    if not counts[lock]:
+        del counts[lock]
+    if not counts:
+        del index[subject]
 
 
 def _sorted_by(field: str, claims: dict[str, LockClaim]) -> Iterator[tuple[str, LockClaim]]:
