@@ -8,11 +8,11 @@ A *held* lease or check has timed out, but self-preservation (*protection*) or a
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Iterator, Sequence, Set
 from heapq import nlargest
 from itertools import chain, repeat
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from zlib import crc32
 
 from artemis.management.routes import Routes
@@ -167,6 +167,36 @@ class ServiceView:
     __hash__ = None  # type: ignore[assignment]
 
 
+class _IdIndex:
+    """The instances of one service by id. It finds worker processes, whose ids share a prefix, without a scan."""
+
+    __slots__ = ("_next_position", "_rows")
+
+    def __init__(self, service: ServiceView) -> None:
+        self._rows = sorted([(each.instance_id, each.place.region_id, number) for number, each in enumerate(service)])
+        """The instance id, the region, and a position that ascends in the order of first registration."""
+        self._next_position = len(service)
+
+    def add(self, key: InstanceKey) -> None:
+        insort(self._rows, (key.instance_id, key.region_id, self._next_position))
+        self._next_position += 1
+
+    def remove(self, key: InstanceKey) -> None:
+        del self._rows[bisect_left(self._rows, (key.instance_id, key.region_id))]
+
+    def position(self, record: Record) -> int:
+        return self._rows[bisect_left(self._rows, (record.instance_id, record.place.region_id))][2]
+
+    def matching(self, instance_id: str, prefix: str) -> list[tuple[str, str, int]]:
+        """The rows with this id, or whose id starts with ``prefix``, in order of position."""
+        rows = self._rows
+        exact = rows[bisect_left(rows, (instance_id,)) : bisect_right(rows, instance_id, key=itemgetter(0))]
+        prefixed = rows[
+            bisect_left(rows, (prefix,)) : bisect_right(rows, prefix, key=lambda row: row[0][: len(prefix)])
+        ]
+        return sorted({*exact, *prefixed}, key=itemgetter(2))
+
+
 class ServiceIndex:
     """Records by service and key, with their number and their digest.
 
@@ -177,11 +207,13 @@ class ServiceIndex:
     service then copies its view, so a freeze costs one reference per service.
     """
 
-    __slots__ = ("_digest", "_owner", "_services", "hidden_count", "instance_count", "size_bytes")
+    __slots__ = ("_digest", "_id_indexes", "_owner", "_services", "hidden_count", "instance_count", "size_bytes")
 
     def __init__(self) -> None:
         self._owner = object()
         self._services: dict[str, ServiceView] = {}
+        self._id_indexes: dict[str, _IdIndex] = {}
+        """By service. Each is built on first use, so only services that were drained or searched pay for one."""
         self.instance_count = 0
         self._digest = 0
         self.size_bytes = 0
@@ -208,6 +240,28 @@ class ServiceIndex:
         # ServiceView.find, inlined because every write and heartbeat comes through here.
         place = service._place
         return service._by_name.get(key.instance_id if place is not None and key.region_id == place.region_id else key)
+
+    def with_id_or_prefix(self, service_id: str, instance_id: str, prefix: str) -> list[Record]:
+        """The records of a service that have an id, or an id with a prefix, in any region. All ids are canonical.
+
+        They are in order of first registration.
+        """
+        service = self._services.get(service_id)
+        if not service:
+            return []
+        rows = self._id_index(service_id).matching(instance_id, prefix)
+        return [service._by_name[service._name(InstanceKey(region, service_id, name))] for name, region, _ in rows]
+
+    def in_order(self, records: list[Record]) -> list[Record]:
+        """Sort stored records of one service into the order of their first registration."""
+        if len(records) < 2:
+            return records
+        return sorted(records, key=self._id_index(records[0].service_id).position)
+
+    def _id_index(self, service_id: str) -> _IdIndex:
+        if service_id not in self._id_indexes:
+            self._id_indexes[service_id] = _IdIndex(self._services[service_id])
+        return self._id_indexes[service_id]
 
     def place_of(self, key: InstanceKey) -> InstanceKey:
         """``Record.place`` for a new instance, shared with the other records of its service if possible."""
@@ -310,6 +364,8 @@ class ServiceIndex:
             self._digest += _checksum(record)
             growth = len(record.encoded) if record.native is None else record.size
             self.instance_count += 1
+            if key.service_id in self._id_indexes:
+                self._id_indexes[key.service_id].add(key)
         else:
             self._digest += _checksum(record) - _checksum(replaced)
             plain = record.native is None and replaced.native is None  # saves two calls
@@ -334,6 +390,10 @@ class ServiceIndex:
         service = self._owned(key.service_id)
         service._revision = revision
         del service._by_name[service._name(key)]
+        if not service._by_name:
+            self._id_indexes.pop(key.service_id, None)
+        elif key.service_id in self._id_indexes:
+            self._id_indexes[key.service_id].remove(key)
         if service._hidden:
             self.hide(record, revision, hidden=False)
         if not service._by_name and service._routes is None:

@@ -7,6 +7,8 @@ listed records with another status. It is derived from the records, so snapshots
 
 from __future__ import annotations
 
+from collections.abc import Set
+
 from artemis import formats
 from artemis.catalog.copies import Copies
 from artemis.catalog.services import ServiceIndex
@@ -29,6 +31,13 @@ class Serving:
         if view is None:
             return self._copies.up[service_id]
         return len(view) - len(view.hidden) - len(self._listed_down.get(service_id, ()))
+
+    def count_among(self, service_id: str, lease_ids: Set[int]) -> int:
+        """How many of these records of a local service (canonical id) serve."""
+        view = self._index.service(service_id)
+        if view is None:
+            return 0
+        return len(lease_ids - view.hidden - self._listed_down.get(service_id, set()))
 
     def is_last(self, record: Record, state: State) -> bool:
         """Whether a stored record serves, and no other own record of its service does."""

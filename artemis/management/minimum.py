@@ -17,7 +17,7 @@ hidden.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Protocol
 
 from artemis.catalog.copies import is_held_copy
@@ -186,8 +186,11 @@ class MinimumCheck:
             if len(self._remaining) < SERVICES_NAMED_MAX:
                 self._remaining[view.service_id] = kept
 
-    def _counted_members(self, service_id: str, view: ServiceView) -> list[Record] | list[Instance]:
-        if records := [record for record in view if record.source != "failover"]:
+    def _counted_members(self, service_id: str, view: ServiceView) -> Sequence[Record] | Sequence[Instance]:
+        records: Sequence[Record] = view.all_records
+        if service_id in self._catalog.copies.failover_counts:
+            records = [record for record in records if record.source != "failover"]
+        if records:
             return records
         # Most clients ignore logical (operator-defined) instances, so they count only if the service has no others.
         logical = self._pull_outs.routing.logical.of_service(service_id)

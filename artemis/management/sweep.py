@@ -25,7 +25,8 @@ SEARCHED_MAX = 2_000
 """Total ``weight`` of the records that the commands of one log entry may check immediately. The deferred sweep checks
 half as much per entry. Part of the log format."""
 IDS_PER_WEIGHT = 100
-"""Scanning this many instance ids for a worker-process prefix costs one unit of ``weight``. Part of the log format."""
+"""The search for worker processes counts one unit of ``weight`` for this many instances of the service. Part of the log
+format."""
 
 SweepUnit = str | int
 """A unit of queued work: a canonical service id or a ``machine_bucket``. Each is queued at most once, which bounds the
@@ -152,14 +153,9 @@ def candidates(target: Target, catalog: Catalog, *, derived: bool = True, worker
     if target.kind == "server":
         return list(catalog.in_bucket(machine_bucket(target.name), derived=derived))
     if target.kind == "instance" and workers:
-        prefix, region_id = worker_prefix(target.name), target.region_id
-        return [
-            record
-            for record in catalog.copies.service(target.service_id) or ()
-            if (record.instance_id == target.name or record.instance_id.startswith(prefix))
-            and record.place.region_id == region_id
-            and record.source != "failover"
-        ]
+        index = catalog.copies.index_of(target.service_id)
+        found = index.with_id_or_prefix(target.service_id, target.name, worker_prefix(target.name))
+        return [each for each in found if each.place.region_id == target.region_id and each.source != "failover"]
     if target.kind == "instance":
         key = InstanceKey(target.region_id, target.service_id, target.name)
         record = catalog.copies.index_of(key.service_id).find(key)

@@ -111,18 +111,24 @@ async def availability_batches(
     service_id: str,
     *assumptions: Assumed,
     with_failover: bool = False,
+    only: Sequence[Record] | None = None,
 ) -> AsyncIterator[list[list[Availability]]]:
     """Yield the availability of a service's instances in batches. Each batch has one list per assumption.
 
     Other tasks run between batches. A caller that only counts should not keep the batches: freeing 100,000 rows at once
     takes about 50 ms.
+
+    ``only``: the records to examine, in place of all. Discovery filters would then see only these.
     """
     management, view = registry.management, registry.whole_service(service_id)
     assumptions = tuple(
         {alias: is_out for target, is_out in assumed.items() for alias in management.aliases(target)}
         for assumed in assumptions
     )
-    records, held = ((), frozenset[int]()) if view is None else (view.all_records, view.held)
+    held = frozenset[int]() if view is None else view.held
+    records = only
+    if records is None:
+        records = () if view is None else view.all_records
     if not with_failover:
         # Pull-outs apply to the imported service, not to its failover records.
         records = tuple([record for record in records if record.source != "failover"])
@@ -201,6 +207,13 @@ class AvailableCount:
         self._registered += len(registered)
         self._registered_available += sum(registered)
         self._all_available += sum(each.available for each in instances)
+
+    def add_registered(self, count: int, available: int) -> None:
+        """Count registered instances that were not examined one by one."""
+        self.instances += count
+        self._registered += count
+        self._registered_available += available
+        self._all_available += available
 
     @property
     def available(self) -> int:

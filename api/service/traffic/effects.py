@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from heapq import merge
+from contextlib import aclosing
 from itertools import chain, islice
 from typing import Annotated, Literal
 
@@ -11,9 +11,10 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.history import ActorInfo
-from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer
 from artemis.api.service.text import counted, shown
 from artemis.api.service.traffic.availability import Availability, AvailableCount, availability_batches, describe
+from artemis.api.service.traffic.coverage import Coverage, Remainder, remainder_of
 from artemis.api.service.traffic.unmatched import explain_unmatched
 from artemis.auth.scopes import ServiceScope
 from artemis.catalog.part import Catalog
@@ -21,9 +22,10 @@ from artemis.coordination.primaries import Primaries
 from artemis.management.model import Target
 from artemis.management.routes import routes_of
 from artemis.management.zone_shares import ZoneShares
-from artemis.model import canonical
+from artemis.model import Instance, canonical
 from artemis.region_ids import plain_id
 from artemis.registry import Registry
+from artemis.weights import Pools, TrafficSplit, own_weight
 from artemis.worker_ids import configured_id
 
 SUMMARY_SERVICES_MAX = 10
@@ -97,6 +99,11 @@ class Effect(Struct, frozen=True):
     ] = UNSET
 
 
+_RoutingKind = tuple[tuple[Pools, ...], bool]
+"""The pools of an instance in each route rule, and whether it has a weight. The kinds of a service's available
+instances decide which groups have a share, however many instances there are of each."""
+
+
 class _ServiceTally:
     """Adds up the effect on one service, batch by batch."""
 
@@ -109,6 +116,8 @@ class _ServiceTally:
         rules = routes_of(routing.rules.of_service(canonical(service_id))[:WARNINGS_MAX], routing.groups, ()).rules
         self._routed = [(rule, ZoneShares(rule), ZoneShares(rule)) for rule in rules]
         """Each route rule, with the available instances of its groups before and after the change."""
+        self._splits = [TrafficSplit(rule.weighted) for rule in rules]
+        self._lost_kinds = set[_RoutingKind]()
         self.unchanged: list[TrafficWarning] = []
         """Warnings for the first covered instances that were out anyway, or that stay out."""
         self.one_worker: list[TrafficWarning] = []
@@ -134,7 +143,37 @@ class _ServiceTally:
                 for each in instances:
                     if each.available:
                         shares.add(each.instance, is_failover=each.is_failover)
+        if self._routed:
+            self._lost_kinds.update(self._kind_of(old.instance) for old, _ in covered if old.available)
         self.unchanged += islice(_unchanged(covered, is_out=self._is_out), WARNINGS_MAX + 1 - len(self.unchanged))
+
+    def add_remainder(self, remainder: Remainder) -> None:
+        """Count the instances that the change does not concern. ``add_routed_remainder`` has to put them in groups."""
+        self._listed += remainder.listed
+        self._before.add_registered(remainder.registered, remainder.available)
+        self._after.add_registered(remainder.registered, remainder.available)
+
+    async def add_routed_remainder(self, registry: Registry, remainder: Remainder) -> None:
+        """Add enough of the remainder for ``emptied_groups``: one instance of each kind.
+
+        The search ends once each kind that the change takes away has been found, because no group is emptied then.
+        """
+        if not self._lost_kinds:
+            return
+        found = set[_RoutingKind]()
+        async with aclosing(remainder.available_instances(registry)) as instances:
+            async for instance in instances:
+                if (kind := self._kind_of(instance)) in found:
+                    continue
+                found.add(kind)
+                for _, old_shares, new_shares in self._routed:
+                    old_shares.add(instance)
+                    new_shares.add(instance)
+                if self._lost_kinds <= found:
+                    return
+
+    def _kind_of(self, instance: Instance) -> _RoutingKind:
+        return tuple([split.pools_of(instance) for split in self._splits]), own_weight(instance) > 0
 
     def result(self) -> CoveredService:
         return CoveredService(
@@ -204,9 +243,18 @@ async def measure(
     others: list[TrafficWarning] = []
     pulled_out = {key: None}
     slicer = Slicer(HEAVY_BATCH_SIZE)
-    for service_id in await _services_of(registry, key):
+    coverage = Coverage(registry, key)
+    for service_id in await coverage.services():
         tally = _ServiceTally(registry, service_id, key, is_out=is_out)
-        async for before, after in availability_batches(registry, filters, service_id, {key: was_out}, {key: is_out}):
+        # A discovery filter may hide any instance because of another, so it needs the whole service.
+        records = coverage.records(service_id) if filters is None else None
+        remainder = None if records is None else remainder_of(registry, service_id, records)
+        if remainder is None:
+            records = None
+        else:
+            tally.add_remainder(remainder)
+        batches = availability_batches(registry, filters, service_id, {key: was_out}, {key: is_out}, only=records)
+        async for before, after in batches:
             tally.add(before, after)
         service = tally.result()
         await slicer.spend(1 + service.registered)
@@ -218,6 +266,8 @@ async def measure(
         if is_out and not service.available:
             urgent.append(none_available(registry, service.service_id, key))
         elif is_out and not was_out:
+            if remainder is not None:
+                await tally.add_routed_remainder(registry, remainder)
             others += tally.emptied_groups()
         if is_out:
             others += tally.one_worker
@@ -247,8 +297,9 @@ def _existing(registry: Registry, targets: Iterable[Target]) -> Iterator[Existin
 async def covers_any(registry: Registry, target: Target) -> bool:
     """Whether a canonical target covers an instance. Unlike ``measure``, this stops at the first."""
     slicer = Slicer(HEAVY_BATCH_SIZE)
-    for service_id in await _services_of(registry, target):
-        async for (batch,) in availability_batches(registry, None, service_id, {}):
+    coverage = Coverage(registry, target)
+    for service_id in await coverage.services():
+        async for (batch,) in availability_batches(registry, None, service_id, {}, only=coverage.records(service_id)):
             if any(target in each.targets for each in batch):
                 return True
             await slicer.spend(len(batch))
@@ -306,21 +357,6 @@ def bounded(warnings: Iterable[TrafficWarning]) -> list[TrafficWarning]:
     if len(first) > WARNINGS_MAX:
         first[-1] = TrafficWarning("more", "Further warnings are omitted.")
     return first
-
-
-async def _services_of(registry: Registry, target: Target) -> Iterable[str]:
-    """The canonical ids of the services that a canonical target may cover, in order."""
-    if target.is_whole_zone:
-        service_ids = registry.service_ids()
-    elif target.kind == "server":
-        found = set(registry.management.routing.services_at({target.name}))
-        async for chunk in slices(registry.candidates(target)):
-            found.update(record.service_id for record in chunk)
-        service_ids = list(found)
-    else:
-        return [target.service_id]
-    runs = [sorted(chunk) async for chunk in slices(service_ids)]
-    return merge(*runs)
 
 
 def _one_worker(target: Target, covered: Iterable[Availability]) -> Iterator[TrafficWarning]:

@@ -9,7 +9,7 @@ import pytest
 from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service import slicing
-from artemis.api.service.traffic import availability, effects
+from artemis.api.service.traffic import availability, coverage, effects
 from artemis.management.model import Target
 from tests.support.operating import ANN, Lab, member, succeeded, warnings_of
 
@@ -230,7 +230,7 @@ def longest_slice(work) -> int:
 def test_the_slices_of_a_zone_preview_do_not_grow_with_the_registry(instances_per_service, monkeypatch) -> None:
     monkeypatch.setattr(effects, "HEAVY_BATCH_SIZE", 5)
     monkeypatch.setattr(availability, "HEAVY_BATCH_SIZE", 5)
-    monkeypatch.setattr(effects, "slices", lambda rows, size=20: slicing.slices(rows, size))
+    monkeypatch.setattr(coverage, "slices", lambda rows, size=20: slicing.slices(rows, size))
 
     def longest_with(count):
         lab = Lab(*(member(f"i{number}", f"s{number // instances_per_service}") for number in range(count)))
