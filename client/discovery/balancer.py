@@ -1,6 +1,7 @@
 """Client-side load balancing by weight, zone and recent failures. No IO.
 
-Threads share these objects without a lock: instance sets are immutable, and every other update is one atomic step.
+Threads share these objects without a lock: instance sets are immutable, and every other update is one atomic step. A
+thread takes a ``CandidateQueue`` out of the balancer while it uses it.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import accumulate, count
 from typing import Generic, Literal, TypeVar
 
+from artemis.client.discovery.candidates import CandidateQueue, Order
 from artemis.client.discovery.outliers import Address, FailureTracker, address_of
 from artemis.client.results import RoutedGroup
 from artemis.errors import InvalidInput
@@ -24,10 +26,14 @@ STRATEGIES: tuple[Strategy, ...] = ("round-robin", "random", "least-recently-fai
 
 COMPARED_INSTANCES = 4
 """``least-requests`` compares this many random instances, so that its cost does not grow with the service."""
+DRAWS_MAX = 16
+"""After this many ineligible instances in a row, a pick asks a ``CandidateQueue``."""
 GROUP_WEIGHT_MAX = 1_000_000
 """Resolution of the shares of a rule's groups."""
 
 T = TypeVar("T")
+_QueueKey = tuple[bool, str, Order]
+"""``any_status``, the zone ("" for all), and the order."""
 
 
 def check_strategy(strategy: object) -> None:
@@ -75,7 +81,32 @@ class Balancer:
         self.failover_regions = failover_regions
         self._zones = set(map(self._zone_of, instances.values()))
         self._rotations: dict[tuple[bool, str], WeightedRoundRobin[Instance]] = {}
+        self._queues: dict[_QueueKey, CandidateQueue] = {}
         self._addresses: frozenset[Address] | None = None
+        self._all_addresses: frozenset[Address] | None = None
+        self._instances: dict[bool, tuple[Instance, ...]] = {}
+        self._primaries: dict[bool, Instance | None] = {}
+
+    def instances(self, any_status: bool) -> tuple[Instance, ...]:
+        """Return the serving instances, or all of them."""
+        if any_status not in self._instances:
+            self._instances[any_status] = tuple(
+                [instance for instance in self.by_key.values() if any_status or is_available(instance)]
+            )
+        return self._instances[any_status]
+
+    def primary(self, any_status: bool) -> Instance | None:
+        """Return the one of ``instances`` with the highest fencing token of a primary, if any has one."""
+        if any_status not in self._primaries:
+            elected = filter(_primary_token, self.instances(any_status))
+            self._primaries[any_status] = max(elected, key=_primary_token, default=None)
+        return self._primaries[any_status]
+
+    def has_address(self, address: Address) -> bool:
+        """Whether an instance of any status has this address."""
+        if self._all_addresses is None:
+            self._all_addresses = frozenset(map(address_of, self.by_key.values()))
+        return address in self._all_addresses
 
     def routed(self) -> Iterable[Instance]:
         """Return the instances that get calls."""
@@ -90,6 +121,7 @@ class Balancer:
     def reset_rotations(self) -> None:
         """Make each rotation begin again at a random position."""
         self._rotations = {}
+        self._queues = {}
 
     def is_failover(self, instance: Instance) -> bool:
         """Whether an instance is listed by a failover to another region, such as ``db-1@eu`` in the service
@@ -128,19 +160,36 @@ class Balancer:
         if zone and zone in self._zones:
             scopes = (zone, "")
         for scope in scopes:
-            rotation = self._rotation(any_status, scope)
-            if strategy != "least-recently-failed":
+            if strategy == "least-recently-failed":
+                found = self._from_queue((any_status, scope, "oldest-failure"), failures, now, is_eligible)
+            else:
+                rotation = self._rotation(any_status, scope)
                 draw = rotation.random_item if strategy == "random" else rotation.next_item
                 # A skipped instance's slot is consumed, so the others share its load evenly.
-                for _ in rotation.items:
-                    if is_eligible(instance := draw()):
-                        if strategy == "least-requests":
-                            return _least_loaded(instance, rotation, failures, is_eligible)
-                        return instance
-            if found := _least_recently_failed(filter(is_eligible, rotation.items), failures):
+                for _ in range(min(DRAWS_MAX, len(rotation.items))):
+                    if is_eligible(found := draw()):
+                        break
+                else:
+                    found = self._from_queue((any_status, scope, "turns"), failures, now, is_eligible)
+                if found is not None and strategy == "least-requests":
+                    found = _least_loaded(found, rotation, failures, is_eligible)
+            if found is not None:
                 return found
-        left = (instance for instance in self._rotation(any_status, "").items if address_of(instance) not in tried)
-        return _least_recently_failed(left, failures)
+        last_resort: _QueueKey = (any_status, "", "oldest-failure-even-if-ejected")
+        return self._from_queue(last_resort, failures, now, lambda instance: address_of(instance) not in tried)
+
+    def _from_queue(
+        self, key: _QueueKey, failures: FailureTracker, now: float, is_eligible: Callable[[Instance], bool]
+    ) -> Instance | None:
+        """Pick from a queue, built on first use. A thread that finds it in use by another builds its own."""
+        queue = self._queues.pop(key, None)
+        if queue is None or queue.lifted_count != failures.lifted_count:
+            any_status, zone, order = key
+            rotation = self._rotation(any_status, zone)
+            queue = CandidateQueue(rotation.items, rotation.weights, order, failures.lifted_count)
+        found = queue.pick(failures, now, is_eligible)
+        self._queues[key] = queue
+        return found
 
     def next_instance(self, any_status: bool) -> Instance | None:
         """Pick by round robin, without regard to zones and failures."""
@@ -171,6 +220,7 @@ class RouteBalancer:
         self._groups = tuple(groups)
         self._everyone = everyone
         self._rotations: dict[bool, WeightedRoundRobin[Balancer]] = {}
+        self._peers_by_share: dict[int, frozenset[Address]] = {}
 
     def pick(
         self,
@@ -209,7 +259,10 @@ class RouteBalancer:
         rotation = self._rotation(False)
         groups = [(group.addresses(), share) for group, share in zip(rotation.items, rotation.weights, strict=True)]
         own_share = max([share for addresses, share in groups if address in addresses], default=0)
-        return frozenset[Address]().union(*(addresses for addresses, share in groups if share >= own_share))
+        if own_share not in self._peers_by_share:
+            larger = (addresses for addresses, share in groups if share >= own_share)
+            self._peers_by_share[own_share] = frozenset[Address]().union(*larger)
+        return self._peers_by_share[own_share]
 
     def _rotation(self, any_status: bool) -> WeightedRoundRobin[Balancer]:
         """Return the rotation among the groups that get requests, built on first use."""
@@ -270,3 +323,8 @@ def _least_loaded(
 def _least_recently_failed(instances: Iterable[Instance], failures: FailureTracker) -> Instance | None:
     """Return the instance that failed longest ago. Ties, such as instances that never failed, are broken at random."""
     return min(instances, key=lambda instance: (failures.last_failure_at(instance), random.random()), default=None)
+
+
+def _primary_token(instance: Instance) -> int:
+    text = (instance.metadata or {}).get("primary_token") or ""
+    return int(text) if text.isascii() and text.isdecimal() and len(text) <= 20 else 0

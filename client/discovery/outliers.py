@@ -64,6 +64,8 @@ class AddressHealth:
         self.failed_at = -math.inf
         self.ejection_s = 0.0
         """Duration of the latest ejection, which began at ``failed_at``."""
+        self.ejected_until = -math.inf
+        """End of the latest ejection. Minus infinity once it has been lifted, or a trial has followed it."""
         self.avoid_until = -math.inf
         """End of the ejection, or of the wait for a trial call."""
         self.trial_s = 0.0
@@ -79,6 +81,8 @@ class FailureTracker:
         self.by_address: defaultdict[Address, AddressHealth] = defaultdict(AddressHealth)
         self.has_ejected = False
         """While this is False, no address is avoided."""
+        self.lifted_count = 0
+        """How many ejections were lifted. While this stays the same, no ejection ends before its ``ejected_until``."""
         self._typical_s: float | None = None
         """Moving average of the duration of successful calls."""
 
@@ -96,21 +100,28 @@ class FailureTracker:
             is_repeated = health.is_on_probation or began < health.failed_at + 4 * health.ejection_s
             health.ejection_s = doubled(health.ejection_s, AVOID_MAX_S) if is_repeated else AVOID_BASE_S
         health.failed_at = now
-        health.avoid_until = now + health.ejection_s
+        health.avoid_until = health.ejected_until = now + health.ejection_s
         self.has_ejected = True
 
     def begin_trial(self, health: AddressHealth, now: float) -> bool:
         """Reserve an address for one trial call after its ejection. Return False if the address is still avoided."""
         if now < health.avoid_until:
             return False
+        health.ejected_until = -math.inf
         health.avoid_until = now + health.trial_s
         return True
 
     def end_trial(self, health: AddressHealth, *, is_conclusive: bool) -> None:
         """Let calls reach an address again. Call this before recording the outcome of the trial."""
-        health.avoid_until = -math.inf
+        self._lift(health)
         if is_conclusive:
             health.trial_s = 0.0
+
+    def _lift(self, health: AddressHealth) -> None:
+        health.avoid_until = -math.inf
+        if health.ejected_until > -math.inf:
+            health.ejected_until = -math.inf
+            self.lifted_count += 1
 
     def record_success(self, health: AddressHealth, took_s: float) -> None:
         typical_s = self._typical_s or took_s
@@ -144,7 +155,7 @@ class FailureTracker:
             # and hide an address that has recovered.
             for each in everyone:
                 if each.score >= EJECTION_SCORE:
-                    each.avoid_until = -math.inf
+                    self._lift(each)
         elif len([each for each in others if now < each.avoid_until]) < len(addresses) / 2:
             self.record_failure(health, now, took_s)
 
@@ -157,6 +168,11 @@ class FailureTracker:
         """Return the time of the latest ejection of the instance's address, or minus infinity."""
         health = self.by_address.get(address_of(instance))
         return -math.inf if health is None else health.failed_at
+
+    def ejected_until(self, instance: Instance) -> float:
+        """Return the end of the latest ejection of the instance's address, or minus infinity. A trial may follow it."""
+        health = self.by_address.get(address_of(instance))
+        return -math.inf if health is None else health.ejected_until
 
     def avoids(self, instance: Instance, now: float) -> bool:
         """Whether the instance's address is ejected, or waits for the outcome of its trial call."""

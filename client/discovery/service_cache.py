@@ -150,11 +150,16 @@ class CachedService:
         self.set_routes(routes)  # first, so that no other thread picks a new instance without its rule
         self.replace_instances(found, revision, now)
 
-    def apply_changes(self, changes: Iterable[WatchedChange], revision: int, now: float) -> None:
+    def apply_changes(self, changes: Sequence[WatchedChange], revision: int, now: float) -> None:
         """Apply this service's changes up to ``revision``, skipping those that a read has already delivered."""
         known = self.revision or 0
         if revision < known:
             self.read_at = now  # a slow node, or a registry that lost its data
+            return
+        if not changes and self.revision is not None and self.failover_regions == self.balancer.failover_regions:
+            # Every response of the shared watch comes here, so do not copy and compare a service that it only confirms.
+            self.revision = revision
+            self.confirmed_at = now
             return
         found = dict(self.balancer.by_key)
         for change in changes:

@@ -12,7 +12,7 @@ from artemis.client.discovery.outliers import Address, address_of
 from artemis.client.discovery.service_cache import CachedService
 from artemis.client.discovery.shards import Shard
 from artemis.client.errors import NoInstance
-from artemis.model import Instance, canonical, is_available, key_of
+from artemis.model import Instance, canonical, key_of
 from artemis.weights import CANARY
 
 
@@ -62,17 +62,13 @@ class ServiceView:
     def instances(self) -> tuple[Instance, ...]:
         """Known instances whose status is ``up`` or missing; all of them if the view has ``any_status``."""
         self._follower.before_read()
-        return tuple(
-            instance
-            for instance in self._service.balancer.by_key.values()
-            if self._any_status or is_available(instance)
-        )
+        return self._service.balancer.instances(self._any_status)
 
     @property
     def primary(self) -> Instance | None:
         """The primary of the service, or None. Its metadata has the fencing token as ``primary_token``."""
-        elected = [instance for instance in self.instances if _primary_token(instance)]
-        return max(elected, key=_primary_token, default=None)
+        self._follower.before_read()
+        return self._service.balancer.primary(self._any_status)
 
     @property
     def revision(self) -> int | None:
@@ -138,9 +134,9 @@ class ServiceView:
         ``pick`` avoids all instances at its address for a second, and longer after each further failure, up to 30 s. If
         all instances have failed, ``pick`` returns the one that failed longest ago.
         """
-        listed = self._service.balancer.by_key
+        balancer = self._service.balancer
         # Match by address too, because another worker at that address may have replaced the one that was called.
-        if key_of(instance) in listed or address_of(instance) in map(address_of, listed.values()):
+        if key_of(instance) in balancer.by_key or balancer.has_address(address_of(instance)):
             self._service.failures.report(instance, self.clock(), took_s)
 
     def release(self) -> None:
@@ -177,8 +173,3 @@ class ServiceView:
         return (
             f"<ServiceView {self.service_id!r} {len(self._service.balancer.by_key)} instances, {self._age_s:.0f} s old>"
         )
-
-
-def _primary_token(instance: Instance) -> int:
-    text = (instance.metadata or {}).get("primary_token") or ""
-    return int(text) if text.isascii() and text.isdecimal() and len(text) <= 20 else 0

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections import Counter
+from random import Random
 from typing import Any
 
 import pytest
 
-from artemis.client.discovery.balancer import Balancer, Strategy
+from artemis.client.discovery import balancer, candidates
+from artemis.client.discovery.balancer import STRATEGIES, Balancer, Strategy
 from artemis.client.discovery.outliers import AVOID_MAX_S, Address, FailureTracker, address_of
 from artemis.model import Instance, key_of
 from artemis.weights import own_weight
+from tests.support.work import bytecodes
 
 
 def one(name: str, weight: str | None = None, **fields: Any) -> Instance:
@@ -193,3 +196,89 @@ def test_a_host_that_lets_calls_time_out_is_avoided_longer_each_time(timeout_s: 
         now += 0.01
         pauses.append(int(now - began))
     assert pauses == [1, 2, 4, 8, 16]
+
+
+def in_zones(count: int) -> list[Instance]:
+    return [one(f"i{number}", zone_id=f"z{number % 2}") for number in range(count)]
+
+
+@pytest.mark.parametrize("strategy", STRATEGIES)
+@pytest.mark.parametrize("failed", ["none", "the zone", "all but one", "all"])
+def test_the_work_of_a_pick_does_not_grow_with_the_service(
+    strategy: Strategy, failed: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in balancer, candidates:
+        monkeypatch.setattr(module, "random", Random(0))
+
+    def work_with(count: int) -> int:
+        instances = in_zones(count)
+        picking = Picking(*instances)
+        for each in {"none": [], "the zone": instances[::2], "all but one": instances[1:], "all": instances}[failed]:
+            picking.fail(each.instance_id)
+
+        def pick_and_fail() -> None:
+            for _ in range(5):
+                name = picking.pick(strategy, "z0")
+                if failed == "all":
+                    picking.now += 0.001
+                    picking.fail(str(name))
+
+        for _ in range(5):  # builds the queues
+            pick_and_fail()
+        return bytecodes(pick_and_fail)
+
+    assert work_with(600) < 2 * work_with(60)
+
+
+def test_a_few_survivors_share_by_their_weights(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in balancer, candidates:
+        monkeypatch.setattr(module, "random", Random(0))
+    failed = in_zones(1_000)
+    picking = Picking(*failed, one("a", "3"), one("b", "1"))
+    for each in failed:
+        picking.fail(each.instance_id)
+    counts = picking.counts(200)
+    assert (set(counts), 40 <= counts["b"] <= 60) == ({"a", "b"}, True)
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("seed", range(5))
+def test_each_pick_is_one_that_a_scan_of_all_instances_allows(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    rng, instances = Random(seed), in_zones(8)
+    monkeypatch.setattr(balancer, "DRAWS_MAX", 1)
+    picking = Picking(*instances)
+    failures, trials = picking.failures, []
+    for _ in range(1_500):
+        picking.now += rng.choice([0, 0.01, 0.3])
+        health = failures.by_address[address_of(rng.choice(instances))]
+        event = rng.random()
+        if event < 0.3:
+            failures.record_failure(health, picking.now, 0.0)
+        elif event < 0.4:
+            failures.record_error(health, 5.0, picking.now, 0.0, picking.balancer.addresses())
+        elif event < 0.6 and health.trial_s and failures.begin_trial(health, picking.now):
+            trials.append(health)
+        elif event < 0.8 and trials:
+            failures.end_trial(trials.pop(0), is_conclusive=rng.random() < 0.5)
+
+        strategy, zone = rng.choice(STRATEGIES), rng.choice([None, "z0"])
+        tried = {address_of(each) for each in rng.sample(instances, rng.choice([0, 0, 2, 8]))}
+        untried = [each for each in instances if address_of(each) not in tried]
+        eligible = [each for each in untried if not failures.avoids(each, picking.now)]
+        allowed = [each for each in eligible if each.zone_id == zone] or eligible or untried
+        if strategy == "least-recently-failed" or not eligible:
+            oldest = min(map(failures.last_failure_at, allowed), default=None)
+            allowed = [each for each in allowed if failures.last_failure_at(each) == oldest]
+        assert picking.pick(strategy, zone, tried=tried) in ([each.instance_id for each in allowed] or [None])
+
+
+def test_a_pick_that_is_interrupted_loses_no_instance() -> None:
+    class Interrupting(set[Address]):
+        def __contains__(self, _: object) -> bool:
+            raise KeyboardInterrupt
+
+    picking = Picking(*map(one, "ab"))
+    picking.pick("least-recently-failed")
+    with pytest.raises(KeyboardInterrupt):
+        picking.pick("least-recently-failed", tried=Interrupting({"x"}))
+    assert set(picking.counts(60, "least-recently-failed")) == {"a", "b"}

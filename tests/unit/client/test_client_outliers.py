@@ -13,6 +13,7 @@ from artemis.client.adapters.service_calls import ERROR_STATUSES, ServiceCall, S
 from artemis.client.discovery.outliers import AVOID_MAX_S
 from artemis.client.discovery.service_cache import CachedService
 from artemis.client.discovery.views import ServiceView
+from tests.support.work import bytecodes
 
 CANCELLED = None
 HEALTHY = (0.02, 200)
@@ -65,6 +66,7 @@ def simulation(request, monkeypatch):
     found.random = random.Random(request.param)
     monkeypatch.setattr(service_calls, "monotonic", lambda: found.now)
     monkeypatch.setattr("artemis.client.discovery.balancer.random", found.random)
+    monkeypatch.setattr("artemis.client.discovery.candidates.random", found.random)
     found.register(1, 1, 1, 1)
     return found
 
@@ -125,3 +127,22 @@ def test_least_requests_respects_weights(simulation, callers):
     simulation.register(1, 3, 0)
     sent, _ = simulation.run(lambda port: HEALTHY, callers=callers, strategy="least-requests")
     assert (sent[1], sent[3]) == (pytest.approx(250, abs=25), 0)
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        lambda found: found.view.instances,
+        lambda found: found.view.primary,
+        lambda found: found.view.report_failure(Instance(service_id="orders", instance_id="gone", url="http://b")),
+    ],
+    ids=["instances", "primary", "failure of an unlisted instance"],
+)
+def test_the_work_of_a_view_does_not_grow_with_a_service_that_stays_the_same(operation):
+    def work_with(count):
+        found = Simulation()
+        found.register(*[1] * count)
+        operation(found)
+        return bytecodes(lambda: operation(found))
+
+    assert work_with(100) <= work_with(2)
