@@ -326,7 +326,8 @@ class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, K
         because work may still run under it. It is freed when its holder releases it, or expires. If the holder's thread
         has ended, the lock is released at program exit at the latest.
 
-        This takes at most about 2 s, and another second with locks. Any lock or registration that remains after that
-        time is logged, and expires with its TTL. Entering a ``with`` block opens a closed client again.
+        This takes at most about 2 s, and another second with locks, or up to 3 s with hundreds of them. Any lock or
+        registration that remains after that time is logged, and expires with its TTL. Entering a ``with`` block opens a
+        closed client again.
         """
         await self._parts.close()

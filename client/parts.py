@@ -58,9 +58,11 @@ class ClientParts:
             runtime.is_closed = True
             runtime.stopping.set()
             self.leases.stop()
+            # Before the interruption, or the task of each session would retry its long poll until its turn comes.
+            given_up = self.coordinator.give_up(self.coordinator.resources)
         self.connection.interrupt()
         try:
-            await self.coordinator.close()
+            await self.coordinator.release(given_up)
             deadline = runtime.clock() + CLOSE_STEP_S
             # Wait for a heartbeat in flight: it may re-register an instance, which must not happen after the
             # unregistration below.

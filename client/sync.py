@@ -22,14 +22,14 @@ from artemis.client.connection.options import HttpOptions
 from artemis.client.connection.pool import BlockingPool
 from artemis.client.coordination.blocking import Campaign, Keys, Lock, Session
 from artemis.client.coordination.campaigns import Callback
-from artemis.client.coordination.coordinator import Coordinator
+from artemis.client.coordination.coordinator import Coordinator, release_budget_s
 from artemis.client.coordination.keeper import DEFAULT_TTL_MS
 from artemis.client.discovery.views import ServiceView
 from artemis.client.operations import ClientOperations
 from artemis.client.registration.registrations import Registration, RegistrationView
 from artemis.client.results import Consistency, Reply, Service, Services, WatchEvent
 from artemis.client.runtime import greenlets
-from artemis.client.runtime.base import CLOSE_STEP_S, Environment
+from artemis.client.runtime.base import Environment
 from artemis.client.runtime.blocking import iterate_sync, run_sync
 from artemis.client.runtime.threads import ThreadRuntime
 from artemis.client.traffic import Effect, History, Reason, Target
@@ -417,12 +417,12 @@ def close_at_exit(client: object) -> None:
 @atexit.register
 def _close_all() -> None:
     """Close the open clients at interpreter exit, so that their instances do not stay listed until the TTL expires."""
-    deadline = time.monotonic() + CLOSE_STEP_S
-    for coordinator in list(_unreleased):
-        if coordinator.runtime.pid == os.getpid():
-            coordinator.runtime.is_exiting = True
-            for resource in coordinator.resources:
-                run_sync(resource.give_up(max(0.001, deadline - time.monotonic())))
+    coordinators = [each for each in list(_unreleased) if each.runtime.pid == os.getpid()]
+    deadline = time.monotonic() + release_budget_s(sum(len(each.resources) for each in coordinators))
+    for coordinator in coordinators:
+        coordinator.runtime.is_exiting = True
+        releases = coordinator.give_up(coordinator.resources).releases
+        run_sync(coordinator.send(releases, coordinator.runtime.clock() + deadline - time.monotonic()))
     for client in list(_clients):
         if client._needs_closing:
             warnings.warn("an ArtemisClient was not closed before the program ended", ResourceWarning, stacklevel=1)

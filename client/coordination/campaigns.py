@@ -97,10 +97,10 @@ class CampaignHandle(Generic[LockT]):
 
     async def shut_down(self, budget_s: float | None) -> None:
         """Resign, and wait up to ``budget_s`` seconds until ``on_deposed`` has returned and the lock is released."""
-        await self.give_up(budget_s)
+        self.give_up()
         await self.wait_released(budget_s)
 
-    async def give_up(self, budget_s: float | None) -> None:
+    def give_up(self) -> None:
         """Resign, without waiting for the end of the term."""
         if os.getpid() == self._pid:  # a forked child leaves the campaign to its parent
             self._resigned.set()

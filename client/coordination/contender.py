@@ -107,8 +107,8 @@ class Contender:
                 keeper = self._keeper
                 assert keeper is not None
                 with runtime.lock:
-                    # Fail if the client is closing: it releases its locks one by one, which may have granted this lock
-                    # to one of its own waiters.
+                    # Fail if the client is closing: it releases its locks, which may have granted this lock to one of
+                    # its own waiters.
                     runtime.check_usable()
                     if keeper.token is not None and keeper.is_alive:
                         keeper.holder = caller

@@ -19,7 +19,7 @@ from collections.abc import Mapping
 from artemis.client.connection.cursor import REQUEST_INTERVAL_S_MIN
 from artemis.client.coordination import calls
 from artemis.client.coordination.calls import ClaimStatus, SessionState
-from artemis.client.coordination.coordinator import Coordinator
+from artemis.client.coordination.coordinator import Coordinator, Release
 from artemis.client.errors import Refused
 from artemis.client.runtime.clock import WAKE_CHECK_S, to_monotonic
 from artemis.errors import ArtemisError, Unavailable
@@ -212,15 +212,23 @@ class SessionKeeper:
 
     async def close(self, budget_s: float = float("inf")) -> None:
         """End the session here and in the cluster. A failure is only logged, because the session then expires."""
+        if self._begin_close():
+            await self._send_close(budget_s)
+
+    def _begin_close(self) -> bool:
+        """End the session here. Return True if it is up to the caller to end it in the cluster."""
         if self.is_inherited:  # a forked child must not release what its parent holds
-            return
-        client = self._client
+            return False
         self.end(RELEASED)
-        with client.runtime.lock:
+        with self._client.runtime.lock:
             if self._is_closing:
-                return
+                return False
             self._is_closing = True
-            client.forget(self)
+            self._client.forget(self)
+        return True
+
+    async def _send_close(self, budget_s: float) -> None:
+        client = self._client
         what, body = "end of a session", {"id": self.id}
         call = calls.post(
             client.factory,
@@ -239,15 +247,16 @@ class SessionKeeper:
         finally:
             self._closed.set()
 
-    async def give_up(self, budget_s: float) -> None:
+    def give_up(self) -> Release | None:
         """End the session because the client closes. A lock under which work may be running is left to its holder."""
         self.end("the client was closed")
         runtime = self._client.runtime
         if runtime.is_exiting and self.holder is not None and self.deadline < runtime.clock():
-            return  # the lock has expired, so a request could only delay the exit
+            return None  # the lock has expired, so a request could only delay the exit
         will_leave_block = self.is_in_block and not runtime.is_exiting
-        if self.holder is None or not (will_leave_block or runtime.may_be_working(self.holder)):
-            await self.close(budget_s)
+        if self.holder is not None and (will_leave_block or runtime.may_be_working(self.holder)):
+            return None
+        return self._send_close if self._begin_close() else None
 
     async def wait_released(self, budget_s: float) -> None:
         """Give the holder of the lock time to release it."""

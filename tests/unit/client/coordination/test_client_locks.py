@@ -167,14 +167,14 @@ def test_closing_the_client_releases_its_locks_and_ends_its_waits(running, clien
 def test_a_lock_that_is_granted_while_its_client_closes_is_not_entered(running, client, monkeypatch):
     closing, holder = running.client(), client.lock("job")
     holder.acquire()
-    give_up = closing._parts.coordinator._give_up
+    release = closing._parts.coordinator.release
 
-    async def give_up_after_the_grant(resources):
+    async def release_after_the_grant(given_up):
         holder.release()
         until(acquisition.done)
-        await give_up(resources)
+        await release(given_up)
 
-    monkeypatch.setattr(closing._parts.coordinator, "_give_up", give_up_after_the_grant)
+    monkeypatch.setattr(closing._parts.coordinator, "release", release_after_the_grant)
     with ThreadPoolExecutor() as pool:
         acquisition = pool.submit(closing.lock("job").acquire)
         until(lambda: closing._parts.coordinator._owned)
