@@ -33,12 +33,14 @@ from artemis.api.service.slicing import (
 from artemis.api.service.teams.usage import owner_of
 from artemis.api.service.text import shown
 from artemis.auth.scopes import ServiceScope
+from artemis.catalog.part import Catalog
 from artemis.catalog.services import ServiceView
 from artemis.errors import InvalidInput
 from artemis.machines import machine_of
 from artemis.management.model import DEFAULT_GROUP
 from artemis.model import Instance, InstanceHealth, Record, canonical, is_available
 from artemis.teams.model import NO_TEAM
+from artemis.worker_ids import configured_id, worker_prefix
 
 ROWS_MAX = 1_000
 
@@ -119,6 +121,8 @@ class InventoryQuery(NamedTuple):
     """The services that the caller may read. Access to ``service_id`` has already been checked."""
     team: str = ""
     """Only the services of this team, or with ``NO_TEAM`` those without one."""
+    with_workers: bool = False
+    """``instance_id`` also selects the worker processes that were configured with it."""
 
 
 class ServiceCounts(Struct, frozen=True):
@@ -249,8 +253,12 @@ class InventoryService:
         def cursor_of(record: Record) -> Cursor | None:
             key = record.key
             names = _searched_text(record.instance) if query.text else ""
-            if query.instance_id not in ("", key.instance_id) or query.text not in canonical(names):
+            if query.text not in canonical(names):
                 return None
+            if query.instance_id not in ("", key.instance_id):
+                configured = configured_id(record.instance, record.imported_from) if query.with_workers else None
+                if configured != query.instance_id:
+                    return None
             if query.unhealthy_only and not self._is_unhealthy(record, with_warnings=query.with_warnings):
                 return None
             if query.wanted != NO_FILTER and not self._matches(record, query.wanted):
@@ -269,8 +277,16 @@ class InventoryService:
         views = await self._of_team(views, query.team)
         if query.sort is None:
             ordered = await _sorted_by_id(views, "".join(query.after[:1]))
-            return await _page((view.all_records for view in ordered), cursor_of, query)
-        return await paginate_sorted((view.all_records for view in views), cursor_of, query)
+            return await _page((self._searched_records(view, query) for view in ordered), cursor_of, query)
+        return await paginate_sorted((self._searched_records(view, query) for view in views), cursor_of, query)
+
+    def _searched_records(self, view: ServiceView, query: InventoryQuery) -> Sequence[Record]:
+        """The records of a service that ``query`` may select."""
+        if not query.instance_id:
+            return view.all_records
+        service_id = canonical(view.service_id)
+        index = self._node.registry.part(Catalog).copies.index_of(service_id)
+        return index.with_id_or_prefix(service_id, query.instance_id, worker_prefix(query.instance_id))
 
     async def _candidates(self, query: InventoryQuery, has_problem: Callable[[StateCounts], bool]) -> list[ServiceView]:
         """The local services, or those of one imported region, in which ``query`` may select something.
