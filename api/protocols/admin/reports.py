@@ -58,7 +58,7 @@ async def services(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 
 async def instances(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List the instances whose id, address, machine or URL contains ``text``, in one service or in all."""
-    wanted = inventory_query(deps, request, INSTANCE_COLUMNS, "service", "instance", "from", *FILTERS)
+    wanted = inventory_query(deps, request, INSTANCE_COLUMNS, "service", "instance", "workers", "from", *FILTERS)
     if wanted.instance_id and not wanted.service_id:
         raise bad_request("service: is required with instance")
 
@@ -136,9 +136,9 @@ def inventory_query(
     sort, region = _sort(given.get("sort", ""), columns), canonical(given.get("from"))
     trouble, warnings = read_flag(given, "trouble"), read_flag(given, "warnings")
     scope = deps.layer.discovery.read_scope(request.principal, service_id)
-    team = canonical(given.get("team"))
+    team, workers = canonical(given.get("team")), read_flag(given, "workers")
     return InventoryQuery(
-        limit, after, text, service_id, instance_id, trouble, wanted, sort, region, warnings, scope, team
+        limit, after, text, service_id, instance_id, trouble, wanted, sort, region, warnings, scope, team, workers
     )
 
 

@@ -185,15 +185,18 @@ class TrafficRoutes:
 
     async def traffic(self, request: DialectRequest) -> ApiResponse:
         """List one page of the pull-outs, the newest first, and of the route rules, with their totals."""
-        given = read_parameters(request.query, ("service", "cursor", "limit", *READ_PARAMETERS))
+        given = read_parameters(request.query, ("service", "rules", "cursor", "limit", *READ_PARAMETERS))
         service_id = canonical(given.get("service"))
         limit = read_number(given, "limit", ROWS_MAX, range(1, ROWS_MAX + 1))
         out_left, last_rule_id = _parse_cursor(given["cursor"]) if "cursor" in given else (None, 0)
+        if given.get("rules", "true") not in ("true", "false"):
+            raise bad_request("rules: must be true or false")
+        with_rules = given.get("rules") != "false"
         scope = self._deps.layer.discovery.read_scope(request.principal, service_id)
 
         async def query() -> Fields:
             all_out = await self._traffic.pull_outs(service_id, scope)
-            all_rules = self._deps.layer.rules.rules(service_id, scope)
+            all_rules = self._deps.layer.rules.rules(service_id, scope) if with_rules else []
             # The cursor counts pull-outs from the oldest one. So new ones do not move it, and a bring-back between two
             # pages can only repeat a row, never skip one.
             out = all_out[:out_left]

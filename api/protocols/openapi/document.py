@@ -92,6 +92,11 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
     "service": ("The service.", _TEXT),
     "chart:service": ("The service.", {**_TEXT, "example": "orders"}),
     "instance": ("The instance of the service.", _TEXT),
+    "workers": ("With `instance`: also the worker processes that were configured with this id.", {"type": "boolean"}),
+    "rules": (
+        "`false` leaves out the route rules, whose shares take long to compute in a large service.",
+        {"type": "boolean", "default": True},
+    ),
     "ip": ("The IP address of a machine.", _TEXT),
     "region": ("The region of the client.", _TEXT),
     "zone": ("The zone of the client.", _TEXT),

@@ -440,6 +440,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 "text",
                 "service",
                 "instance",
+                "workers",
                 *_FILTERS,
                 "trouble",
                 "warnings",
@@ -524,7 +525,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 "truncated": False,
                 "home_regions": ["lab"],
             },
-            ("service", "cursor", "limit", *_READ),
+            ("service", "rules", "cursor", "limit", *_READ),
         ),
         DocumentedOperation(
             "setRule",
