@@ -226,6 +226,13 @@ def read(path: str, **query: str | int | Sequence[str] | None) -> dict[str, Any]
     return content
 
 
+def has_instances(service: str) -> bool:
+    """Whether a service has a registered instance, by a stale read. Unlike ``read``, this stops at the first page."""
+    with connect() as client:
+        query = {"service": service, "limit": "1", "consistency": "stale"}
+        return bool(client.request("/api/instances", query).content["instances"])
+
+
 def _hint_stale(reply: Reply) -> None:
     has_leader = reply.age_ms is not None and reply.age_ms <= CONFIRMED_MS_MAX
     cause = "A linearizable read took too long." if has_leader else "There is no leader, or it is slow."

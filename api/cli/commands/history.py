@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from artemis.api.cli.api_client import read
+from artemis.api.cli.api_client import has_instances, read
 from artemis.api.cli.commands.completion import instance_names, service_names
 from artemis.api.cli.options import CliCommand, not_blank, options, single_option
 from artemis.api.cli.output import hint, printable, show, table, time_of
@@ -201,6 +201,9 @@ def why(service: str, instance: str, **place: str | None) -> None:
 def hint_other_spelling(service: str) -> None:
     """Say so if a list is empty only because the name of its service is misspelled."""
     with suppress(ArtemisError):  # the hint is optional
+        # Explaining a service that exists would examine each of its instances.
+        if has_instances(service):
+            return
         for reason in read("why", service=service)["reasons"]:
             if reason["code"] == "other-spelling":
                 hint(printable(reason["text"]))

@@ -136,16 +136,24 @@ def bring_back(**params: Any) -> None:
 
 def _standing(kind: str, target: Row, params: Row) -> list[Row]:
     """Return the pull-outs of a target, in any region."""
-    return [
-        row for row in _read_all_traffic(params["service"])["out"] if row["target"] == kind and _matches(row, target)
-    ]
+    return [row for row in _read_pull_outs(params["service"])["out"] if row["target"] == kind and _matches(row, target)]
 
 
-def _read_all_traffic(service: str | None) -> dict[str, Any]:
+def _read_pull_outs(service: str | None) -> dict[str, Any]:
+    """Read every page of the pull-outs, if possible without the rules, whose cost grows with their services."""
+    try:
+        return _read_all_traffic(service, rules="false")
+    except ArtemisError as exc:
+        if exc.reason_code != "unknown-parameter":  # version 0.9.0
+            raise
+    return _read_all_traffic(service)
+
+
+def _read_all_traffic(service: str | None, rules: str | None = None) -> dict[str, Any]:
     """Read every page of the pull-outs and rules."""
-    found = page = read("traffic", service=service)
+    found = page = read("traffic", service=service, rules=rules)
     while cursor := page.pop("cursor", None):
-        page = read("traffic", service=service, cursor=cursor)
+        page = read("traffic", service=service, rules=rules, cursor=cursor)
         found = {**page, "out": found["out"] + page["out"], "rules": found["rules"] + page["rules"]}
     found.pop("cursor", None)
     # A pull-out is repeated if an older one has ended between two pages.
@@ -185,6 +193,8 @@ def _registered(target: Row, params: Row) -> list[Row]:
     """
     if params["region"] is not None and "group_id" not in target:
         return []  # the region is already known, and listing a zone's instances may be expensive
+    if "instance_id" in target and (named := _instance_and_workers(target)):
+        return named
     if "ip" in target:
         query = {"machine": target["ip"]}
     elif "all_services" in target:
@@ -203,6 +213,17 @@ def _registered(target: Row, params: Row) -> list[Row]:
             f"no instance is in group {target['group_id']!r}; the groups are {groups}. To name it anyway, add --zone"
         )
     return list(rows) if len(_values(rows, "region_id")) == 1 else []
+
+
+def _instance_and_workers(target: Row) -> list[Row]:
+    """Return the instances that an instance target covers, without listing its service. Empty if a node cannot tell."""
+    try:
+        found = read("instances", service=target["service_id"], instance=target["instance_id"], workers="true")
+    except ArtemisError as exc:
+        if exc.reason_code != "unknown-parameter":  # version 0.9.0
+            raise
+        return []
+    return [row for row in found["instances"] if not _is_failover(row) and _matches(row, target)]
 
 
 def _is_failover(row: Row) -> bool:

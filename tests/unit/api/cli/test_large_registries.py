@@ -373,3 +373,51 @@ def test_long_commands_show_a_bar_only_in_a_terminal(site, monkeypatch, command,
     printed = site.run(f"{command} {flag}").removeprefix(site.stdout)
     assert ("[####" in printed, "\r" in printed) == (is_terminal and not flag,) * 2
     assert "\r" not in site.stdout
+
+
+# Commands on one instance of a large service
+
+
+def register_workers(site):
+    workers = [member(f"w-{pid}", region_id="far", metadata={"artemis.worker-of": "w"}) for pid in (1, 2)]
+    site.post("registry/register", instances=[*workers, member("w-other")])
+
+
+def test_the_list_of_instances_finds_workers_by_their_configured_id(site):
+    register_workers(site)
+    for query, expected in ("", []), ("&workers=true", ["w-1", "w-2"]):
+        found = site.get(f"instances?service=orders&instance=W{query}")["instances"]
+        assert [each["instance_id"] for each in found] == expected
+
+
+@pytest.mark.parametrize("name", ["a", "w"])
+def test_draining_an_instance_reads_neither_its_service_nor_the_rules(site, name):
+    register_workers(site)
+    site.run("rule set orders canary default=1 --reason r")
+    urls = []
+    site.before_request = lambda request: urls.append(request.url)
+    site.run(f"pull-out orders {name} --reason r")
+    site.run(f"bring-back orders {name} --reason r")
+    reads = [(url.params.get("instance"), url.params.get("rules")) for url in urls if "service" in url.params]
+    assert [each for each in reads if each != (None, None)] == [(name, None), (None, "false")]
+    assert not [url for url in urls if url.path == "/api/instances" and "instance" not in url.params]
+    assert (site.get("traffic?rules=false")["rules"], site.get("traffic")["out"]) == ([], [])
+
+
+def test_a_node_without_the_narrowing_parameters_can_still_drain(site):
+    def make_unknown(request):
+        query = request.url.query.replace(b"workers=", b"unknown=").replace(b"rules=", b"unknown=")
+        request.url = request.url.copy_with(query=query or None)
+
+    register_workers(site)
+    site.before_request = make_unknown
+    assert "pulled out 2 of 4" in site.run("pull-out orders w --reason r")
+    assert "brought back 2 of 4" in site.run("bring-back orders w --reason r")
+
+
+def test_an_empty_list_asks_for_another_spelling_only_if_its_service_has_no_instance(site):
+    paths = []
+    site.before_request = lambda request: paths.append(request.url.path)
+    site.run("traffic orders")
+    assert "/api/why" not in paths
+    assert "Did you mean 'orders'?" in site.run("traffic order")
