@@ -4,12 +4,15 @@ Three nodes of each run side by side, and are filled with the same writes. Their
 turns, at the default consistency. The requests differ only in the port and in the token's secret, which each system
 generates. The CPU time is that of all three nodes, including the kernel's. Each ratio compares the medians of the runs.
 
+``--against`` adds three nodes of an earlier release.
+
 With tokens, both systems deny by default, and the reader's token may read all services and one prefix of keys.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -25,12 +28,14 @@ from benchmarks.consul_servers import Server
 from benchmarks.cpu_cost import Cost, CostReport, CostRow, alternate, sample
 from benchmarks.registry_load import INSTANCES_PER_SERVICE
 from benchmarks.report import as_text, machine, store
+from benchmarks.request_cost import find_release
 from benchmarks.scratch import RESULTS, scratch
 from benchmarks.systems import content_of, send_all, send_first
 from benchmarks.wrk import BenchmarkError, Workload
 from jepsen_lite.http1 import Lost, NotSent
 from jepsen_lite.process import ClusterError
 from jepsen_lite.waiting import WaitTimeout
+from tools.releases import ReleaseUnavailable
 
 NAME = "consul-api"
 WITH_TOKENS = ", with tokens"
@@ -56,9 +61,10 @@ class Options:
 @click.option("--tokens/--no-tokens", default=None, help="Measure only with or without tokens. [default: both]")
 @click.option("--size", type=click.IntRange(10), default=1_000, show_default=True, help="Instances, in services of 10.")
 @click.option("--waiters", type=click.IntRange(1, 5_000), default=300, show_default=True, help="Blocking queries.")
+@click.option("--against", metavar="VERSION", help="Also measure an earlier release, or a commit.")
 @click.option("--write", is_flag=True, help="Store the result in benchmarks/measured.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of the table.")
-def main(*, only: str, tokens: bool | None, write: bool, as_json: bool, **numbers: int) -> None:
+def main(*, only: str, tokens: bool | None, against: str | None, write: bool, as_json: bool, **numbers: int) -> None:
     """Compare the CPU time of reads through Consul's API with that of the real Consul."""
     options = Options(**numbers)
     if options.size % INSTANCES_PER_SERVICE:
@@ -75,26 +81,36 @@ def main(*, only: str, tokens: bool | None, write: bool, as_json: bool, **number
     about = machine(RESULTS, "wrk with one thread, at the leader")
     try:
         wrk.require()
+        released_node = None if against is None else [str(find_release(against).install() / "artemis-node")]
         modes = (False, True) if tokens is None else (tokens,)
-        rows = [row for mode in modes for row in measure(reads, options, tokens=mode)]
-    except (BenchmarkError, ClusterError, WaitTimeout, NotSent, Lost) as exc:
+        rows = [row for mode in modes for row in measure(reads, options, released_node, tokens=mode)]
+    except (BenchmarkError, ClusterError, WaitTimeout, NotSent, Lost, ReleaseUnavailable) as exc:
         raise click.ClickException(str(exc)) from exc
     report = CostReport(
-        about=about, baseline=f"Consul {version}", size=options.size, connections=options.connections, rows=rows
+        about=about,
+        baseline=f"Consul {version}",
+        size=options.size,
+        connections=options.connections,
+        rows=rows,
+        release=against,
     )
     if write:
         store(NAME, report)
     print(as_text(report) if as_json else report.table())
 
 
-def measure(reads: Sequence[Read], options: Options, *, tokens: bool) -> Iterator[CostRow]:
-    """Start and fill both clusters, and compare them on each read."""
-    with (
-        scratch(NAME) as directory,
-        consul_servers.artemis(directory / "artemis", options.size, tokens=tokens) as artemis,
-        consul_servers.consul(directory / "consul", options.size, tokens=tokens) as consul,
-    ):
-        servers = (artemis, consul)
+def measure(
+    reads: Sequence[Read], options: Options, released_node: Sequence[str] | None, *, tokens: bool
+) -> Iterator[CostRow]:
+    """Start and fill the clusters, and compare them on each read. ``released_node``: the program of a release."""
+    with scratch(NAME) as directory, contextlib.ExitStack() as stack:
+        clusters = [
+            consul_servers.artemis(directory / "artemis", options.size, tokens=tokens),
+            consul_servers.consul(directory / "consul", options.size, tokens=tokens),
+        ]
+        if released_node is not None:
+            clusters.append(consul_servers.artemis(directory / "released", options.size, released_node, tokens=tokens))
+        servers = [stack.enter_context(cluster) for cluster in clusters]
         for server in servers:
             for workload in consul_load.fill(options.size, server.writer):
                 asyncio.run(send_all(server.cluster, server.cluster.leader(), workload))
@@ -103,8 +119,8 @@ def measure(reads: Sequence[Read], options: Options, *, tokens: bool) -> Iterato
         for read in reads:
             for server in servers:
                 _verify(server, read)
-            ours, theirs = alternate([_sampler(server, read, options) for server in servers], options.runs)
-            yield CostRow.of(read.name + (WITH_TOKENS if tokens else ""), ours, theirs, read.target)
+            ours, theirs, *released = alternate([_sampler(server, read, options) for server in servers], options.runs)
+            yield CostRow.of(read.name + (WITH_TOKENS if tokens else ""), ours, theirs, read.target, *released)
 
 
 def _sampler(server: Server, read: Read, options: Options) -> Callable[[], Cost]:

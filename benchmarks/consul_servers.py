@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -34,8 +34,9 @@ class Server(NamedTuple):
 
 
 @contextlib.contextmanager
-def artemis(directory: Path, size: int, *, tokens: bool) -> Iterator[Server]:
-    with Artemis(directory, size, flags=["--consul", *(["--access=enforce"] if tokens else [])]) as cluster:
+def artemis(directory: Path, size: int, command: Sequence[str] | None = None, *, tokens: bool) -> Iterator[Server]:
+    """``command``: the node program of another version."""
+    with Artemis(directory, size, command, flags=["--consul", *(["--access=enforce"] if tokens else [])]) as cluster:
         if not tokens:
             yield Server(cluster)
             return

@@ -38,9 +38,13 @@ class CostRow(msgspec.Struct, frozen=True, kw_only=True):
     baseline_response_bytes: int
     target: float
     """The highest acceptable ratio."""
+    release_cpu_us: list[float] = []
+    """The CPU time of ``CostReport.release`` in each run."""
 
     @classmethod
-    def of(cls, name: str, ours: Sequence[Cost], baseline: Sequence[Cost], target: float) -> CostRow:
+    def of(
+        cls, name: str, ours: Sequence[Cost], baseline: Sequence[Cost], target: float, release: Sequence[Cost] = ()
+    ) -> CostRow:
         ratios = (f"{one.cpu_us / other.cpu_us:.2f}" for one, other in zip(ours, baseline, strict=True))
         print(f"{name}:", *ratios, file=sys.stderr, flush=True)
         return cls(
@@ -50,6 +54,7 @@ class CostRow(msgspec.Struct, frozen=True, kw_only=True):
             response_bytes=round(ours[-1].response_bytes),
             baseline_response_bytes=round(baseline[-1].response_bytes),
             target=target,
+            release_cpu_us=[round(cost.cpu_us, 1) for cost in release],
         )
 
     @property
@@ -71,19 +76,28 @@ class CostReport(msgspec.Struct, frozen=True, kw_only=True):
     """Registered instances."""
     connections: int
     rows: list[CostRow]
+    release: str | None = None
+    """The version of an earlier release of Artemis that was measured too."""
 
     def table(self) -> str:
+        columns = ["CPU µs per request", "Artemis", self.baseline, "ratio", "target", "response bytes"]
+        if self.release is not None:
+            columns += [f"Artemis {self.release}", "its ratio"]
         lines = [
             textwrap.fill(f"{self.about}; {self.size:,} instances, {self.connections} connections", 120),
             "",
-            f"| CPU µs per request | Artemis | {self.baseline} | ratio | target | response bytes |",
-            "|---|---|---|---|---|---|",
+            f"| {' | '.join(columns)} |",
+            "|---" * len(columns) + "|",
         ]
         for row in self.rows:
             ours, baseline = row.medians
             target = f"{row.target:g}{'' if row.ratio <= row.target else ', missed'}"
             sizes = f"{row.response_bytes:,} / {row.baseline_response_bytes:,}"
-            lines.append(f"| {row.name} | {ours:,.0f} | {baseline:,.0f} | {row.ratio:.2f} | {target} | {sizes} |")
+            line = f"| {row.name} | {ours:,.0f} | {baseline:,.0f} | {row.ratio:.2f} | {target} | {sizes} |"
+            if self.release is not None:
+                released = statistics.median(row.release_cpu_us)
+                line += f" {released:,.0f} | {released / baseline:.2f} |"
+            lines.append(line)
         return "\n".join(lines)
 
 

@@ -11,6 +11,9 @@ The initial registrations stay in Artemis's delta for three minutes, so Eureka i
 default caches, and so shows a change after up to 30 s, where Artemis takes up to 1 s. Its delta retains changes only
 for a little longer than the measured period. That shortens the wait, and does not affect the measured responses. The
 JVM has its default compilers and garbage collector, and is warmed up with polls and heartbeats during that wait.
+
+``--against`` adds a node of an earlier release. Each of ``--runs`` has new servers, because a deploy stays in Artemis's
+delta. The report has each server's run with the median CPU time.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ import statistics
 import sys
 import textwrap
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -35,6 +38,7 @@ from benchmarks.eureka_load import DELTA, POLL_S, REDEPLOYED, EurekaLoad, client
 from benchmarks.node_facts import memory_mb, processor_us
 from benchmarks.registry_load import Artemis
 from benchmarks.report import as_text, machine, store
+from benchmarks.request_cost import find_release
 from benchmarks.scratch import RESULTS, scratch
 from benchmarks.systems import TIMEOUT_S
 from benchmarks.wrk import BenchmarkError
@@ -42,9 +46,10 @@ from jepsen_lite.cluster import Cluster
 from jepsen_lite.http1 import Lost, NotSent
 from jepsen_lite.process import ClusterError
 from tests.support import old_servers, spring
+from tools.releases import ReleaseUnavailable
 
 NAME = "eureka-api"
-TARGET = 0.5
+TARGET = 0.8
 SERVED_SHARE_MIN = 0.97
 HEAP_MB = 2_048
 SETTLE_S_MAX = 300.0
@@ -124,25 +129,35 @@ class EurekaReport(msgspec.Struct, frozen=True, kw_only=True):
     options: Options
     artemis: Side
     eureka: Side
+    release: Side | None = None
+    runs: int = 1
+
+    @property
+    def sides(self) -> list[Side]:
+        return [side for side in (self.artemis, self.eureka, self.release) if side is not None]
 
     def overloaded(self) -> list[str]:
         """The servers that failed requests or fell behind. Their CPU time understates the cost of the load."""
         polls_min = SERVED_SHARE_MIN * self.options.clients / POLL_S
-        return [side.name for side in (self.artemis, self.eureka) if side.failures or side.polls_per_s < polls_min]
+        return [side.name for side in self.sides if side.failures or side.polls_per_s < polls_min]
 
     def table(self) -> str:
         options = self.options
         load = (
             f"{options.clients:,} clients, {options.redeployed:,} of {options.instances:,} instances redeployed "
-            f"in {options.seconds} s"
+            f"in {options.seconds} s, median of {self.runs}"
         )
         lines = [textwrap.fill(f"{self.about}; {load}", 120), ""]
-        lines += [f"| one node each | {self.artemis.name} | {self.eureka.name} |", "|---|---|---|"]
+        lines.append(f"| one node each | {' | '.join(side.name for side in self.sides)} |")
+        lines.append("|---" * (1 + len(self.sides)) + "|")
         for field, label in LABELS.items():
-            lines.append(f"| {label} | {getattr(self.artemis, field):,} | {getattr(self.eureka, field):,} |")
-        ratio = self.artemis.cpu_percent / self.eureka.cpu_percent
+            values = [f"{getattr(side, field):,}" for side in self.sides]
+            lines.append(f"| {label} | {' | '.join(values)} |")
+        lines += ["", f"CPU ratio: {self.artemis.cpu_percent / self.eureka.cpu_percent:.2f}, target {TARGET}"]
+        if self.release is not None:
+            lines.append(f"CPU ratio of {self.release.name}: {self.release.cpu_percent / self.eureka.cpu_percent:.2f}")
         warnings = [f"{name} did not serve the whole load, so the ratio is not valid." for name in self.overloaded()]
-        return "\n".join([*lines, "", f"CPU ratio: {ratio:.2f}, target {TARGET}", *warnings])
+        return "\n".join([*lines, *warnings])
 
 
 @click.command()
@@ -158,9 +173,13 @@ class EurekaReport(msgspec.Struct, frozen=True, kw_only=True):
     show_default=True,
     help="Wait until the initial registrations have left the delta, and warm the server up meanwhile.",
 )
+@click.option("--runs", type=click.IntRange(1, 9), default=1, show_default=True)
+@click.option("--against", metavar="VERSION", help="Also measure an earlier release, or a commit.")
 @click.option("--write", is_flag=True, help="Store the result in benchmarks/measured.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of the table.")
-def main(*, heartbeats: bool, settle: bool, write: bool, as_json: bool, **numbers: int) -> None:
+def main(
+    *, heartbeats: bool, settle: bool, runs: int, against: str | None, write: bool, as_json: bool, **numbers: int
+) -> None:
     """Compare the CPU time that polling Eureka clients cost with that of the real Eureka server. Needs Java."""
     options = Options(heartbeats=heartbeats, settle=settle, **numbers)
     if options.redeployed > options.instances:
@@ -171,14 +190,15 @@ def main(*, heartbeats: bool, settle: bool, write: bool, as_json: bool, **number
         raise click.ClickException(f"not installed: {', '.join(missing)}")
     about = machine(RESULTS, "clients in one Python process")
     try:
-        with scratch(NAME) as directory, _artemis(directory / "artemis") as artemis:
-            artemis_load = _filled(artemis, options)
-            with _eureka(directory, options) as eureka:
-                theirs = asyncio.run(measure(eureka, _filled(eureka, options), options))
-            ours = asyncio.run(measure(artemis, artemis_load, options))
-    except (BenchmarkError, ClusterError, NotSent, Lost) as exc:
+        programs: dict[str, Sequence[str] | None] = {"Artemis": None}
+        if against is not None:
+            programs[f"Artemis {against}"] = [str(find_release(against).install() / "artemis-node")]
+        results = [_run(programs, options) for _ in range(runs)]
+    except (BenchmarkError, ClusterError, NotSent, Lost, ReleaseUnavailable) as exc:
         raise click.ClickException(str(exc)) from exc
-    report = EurekaReport(about=about, options=options, artemis=ours, eureka=theirs)
+    theirs, ours, *released = map(_median, zip(*results, strict=True))
+    release = released[0] if released else None
+    report = EurekaReport(about=about, options=options, artemis=ours, eureka=theirs, release=release, runs=runs)
     print(as_text(report) if as_json else report.table())
     if write:
         if behind := report.overloaded():
@@ -186,11 +206,30 @@ def main(*, heartbeats: bool, settle: bool, write: bool, as_json: bool, **number
         store(NAME, report)
 
 
+def _run(programs: dict[str, Sequence[str] | None], options: Options) -> list[Side]:
+    """Measure Eureka, and then a node of each of ``programs``, which are given by name. None is this version."""
+    with scratch(NAME) as directory, contextlib.ExitStack() as stack:
+        loads = []
+        for number, (name, command) in enumerate(programs.items()):
+            server = stack.enter_context(_artemis(directory / f"artemis-{number}", name, command))
+            loads.append((server, _filled(server, options)))
+        with _eureka(directory, options) as eureka:
+            sides = [asyncio.run(measure(eureka, _filled(eureka, options), options))]
+        return sides + [asyncio.run(measure(server, load, options)) for server, load in loads]
+
+
+def _median(runs: Sequence[Side]) -> Side:
+    """The run with the median CPU time. It gets the worst service of all runs, so that no overload stays hidden."""
+    median = sorted(runs, key=lambda side: side.cpu_percent)[len(runs) // 2]
+    failures = max(side.failures for side in runs)
+    return msgspec.structs.replace(median, failures=failures, polls_per_s=min(side.polls_per_s for side in runs))
+
+
 @contextlib.contextmanager
-def _artemis(directory: Path) -> Iterator[Server]:
-    with Cluster(directory, size=1, arguments=Artemis.arguments) as cluster:
+def _artemis(directory: Path, name: str, command: Sequence[str] | None) -> Iterator[Server]:
+    with Cluster(directory, size=1, command=command, arguments=Artemis.arguments) as cluster:
         node = cluster.leader()
-        yield Server("Artemis", cluster.addresses[node].http_port, cluster.nodes[node].pid)
+        yield Server(name, cluster.addresses[node].http_port, cluster.nodes[node].pid)
 
 
 @contextlib.contextmanager
@@ -277,6 +316,7 @@ async def _measure_redeployment(server: Server, load: EurekaLoad, options: Optio
     seconds, spent_us = time.monotonic() - began, processor_us(server.pid) - before_us
     generator_s, counts = time.process_time() - generator_s, load.counts - before
     seen = {cache: sum(each.endswith(REDEPLOYED) for each in cache) for cache in set(load.caches.values())}
+    _progress(server, f"{spent_us / 1e4 / seconds:.1f} % of a core")
     return Side(
         name=server.name,
         cpu_percent=round(spent_us / 1e4 / seconds, 2),

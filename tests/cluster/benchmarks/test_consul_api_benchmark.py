@@ -14,7 +14,7 @@ TINY = ("--size", "10", "--waiters", "5", "--connections", "2", "--runs", "1", "
 
 def test_every_read_with_tokens() -> None:
     rows = figures_of("consul-api", "--tokens", *TINY, kind=CostReport).rows
-    assert [row.target for row in rows] == [0.4, 0.25, 0.1, 0.4, 0.6, 1.0, 0.6]
+    assert [row.target for row in rows] == [0.4, 0.25, 0.1, 0.4, 0.6, 0.75, 0.5]
     assert all(row.name.endswith(", with tokens") and row.ratio > 0 for row in rows)
 
 
