@@ -1,6 +1,6 @@
 """Authorization, method, audit and rate-limit checks that decide whether a request may reach its handler.
 
-Both the dispatcher and the shortcut for byte-identical heartbeats (``repeats.py``) run these checks.
+Both the dispatcher and the plans of repeated heartbeats (``repeats.py``) run these checks.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from artemis.api.http.auth import authorize
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.routing import ApiRoute
 from artemis.api.load.limits import ResourceLimits
-from artemis.api.server.request_age import CADENCE
+from artemis.api.server.extensions import PLANS
 from artemis.api.service.access.guard import Guard
 from artemis.errors import Unavailable
 
@@ -56,8 +56,7 @@ class Admission:
                 raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, exc.message) from None
         if operation.rate_limit is None:
             return True
-        if (cadence := scope.get(CADENCE)) is not None and cadence.is_counted:
-            cadence.is_counted = False
+        if (plans := scope.get(PLANS)) is not None and plans.is_counted:
             return True
         return guard.admits(operation, self._resources.client_of(scope), loop)
 

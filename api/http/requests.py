@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from urllib.parse import parse_qsl, unquote
 
 from starlette.exceptions import HTTPException
-from starlette.requests import ClientDisconnect, Request
+from starlette.requests import ClientDisconnect, Request, empty_receive
 from starlette.types import Receive, Scope
 
 from artemis.api.http.auth import PRINCIPAL
@@ -172,6 +172,10 @@ class ApiRequest(Request):
     def principal(self) -> Principal | None:
         """The authenticated caller. None if no permission was checked, e.g. because access control is off."""
         return self.scope.get(PRINCIPAL)
+
+    def detach(self) -> None:
+        """Drop the reference to the server's state of this request, before the request is kept beyond its response."""
+        self._receive = empty_receive
 
     def not_acceptable(self) -> HTTPException:
         """HTTP 406 for a client that does not accept JSON."""

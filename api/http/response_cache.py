@@ -186,6 +186,25 @@ class ResponseCache:
             return ResponseBody(self._plain(self._bodies, content.key, entry))
         return ResponseBody(entry.compressed or await self._compress(self._bodies, content.key, entry), (), None, True)
 
+    def peek(self, content: Content, *, gzip: bool) -> ResponseBody | None:
+        """What ``get`` would return now, if it has nothing to build, compress or stream. Otherwise None."""
+        shared = content.shared
+        entry = (self._bodies if shared is None else self._lists).get(content.key)
+        if entry is None or entry.is_too_large:
+            return None
+        version = self._version(content)
+        is_current = entry.version == version
+        if not (is_current if shared is None else self._may_serve_list(entry, shared, version)):
+            return None
+        revision = imports = None
+        if not is_current:
+            revision, imports = entry.revision, _aged_imports(entry)
+        if gzip and entry.compressed is not None:
+            return ResponseBody(entry.compressed, (), None, True, revision, imports)
+        if entry.plain is None or (gzip and (shared is not None or len(entry.plain) >= COMPRESSED_BYTES_MIN)):
+            return None
+        return ResponseBody(entry.plain, (), None, False, revision, imports)
+
     async def compressed(self, pieces: Sequence[bytes], identity: tuple[Hashable, Hashable] | None = None) -> bytes:
         """Compress a body that its route has assembled. ``identity``: its key and version, as in ``Content``."""
         if identity is not None:
@@ -328,16 +347,22 @@ class ResponseCache:
     def _is_large(self, shared: SharedList) -> bool:
         return self._catalog.instance_count(shared.regions) > LARGE_REGISTRY
 
+    def _may_be_outdated(self, shared: SharedList) -> bool:
+        return shared.any_age and (shared.seconds is not None or self._is_large(shared))
+
+    def _may_serve_list(self, entry: _Entry, shared: SharedList, version: Hashable) -> bool:
+        """Whether a request may get a cached list. ``version``: that of the current state."""
+        if shared.seconds is None and entry.version == version:
+            return True
+        return self._may_be_outdated(shared) and asyncio.get_running_loop().time() < entry.until
+
     async def _list_entry(self, content: Content, shared: SharedList, min_revision: int | None = None) -> _Entry:
         key, version = content.key, self._version(content)
         entry = self._lists.get(key)
-        if entry is not None and shared.seconds is None and entry.version == version:
-            return entry
-        may_be_outdated = shared.any_age and (shared.seconds is not None or self._is_large(shared))
-        if entry is not None and may_be_outdated and asyncio.get_running_loop().time() < entry.until:
+        if entry is not None and self._may_serve_list(entry, shared, version):
             return entry
         build = self._list_builds.get(key)
-        if build is not None and not (may_be_outdated or build.version == version):
+        if build is not None and not (self._may_be_outdated(shared) or build.version == version):
             # The running build may be too old for this request. Let it finish first, or every change could start a
             # parallel build. The next build starts after this request arrived, so its result is recent enough.
             built = await wait_for(build.task)
@@ -430,5 +455,7 @@ def _size_of(key: Hashable, entry: _Entry) -> int:
 
 
 def _aged_imports(entry: _Entry) -> ImportStatuses:
+    if not entry.imports:
+        return ()
     elapsed_ms = ceil((asyncio.get_running_loop().time() - entry.began) * 1000)
     return tuple([status.after(elapsed_ms) for status in entry.imports])

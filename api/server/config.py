@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import Protocol, runtime_checkable
 
 import uvicorn
@@ -10,6 +11,7 @@ from artemis.api.load.limits import ResourceLimits
 from artemis.api.load.queue import Accounts, Kind
 from artemis.api.server.connection_limiter import ALWAYS_SERVED, ConnectionLimiter, Peer
 from artemis.api.server.header_cache import ParsedHeaderCache
+from artemis.api.server.plans import PlanMemory
 from artemis.api.server.request_age import RequestAgeTracker
 
 
@@ -38,6 +40,10 @@ class ServerConfig(uvicorn.Config):
     limiter: ConnectionLimiter
     resources: ResourceLimits
     header_cache: ParsedHeaderCache
+
+    @cached_property
+    def plan_memory(self) -> PlanMemory:
+        return PlanMemory()
 
     def accounts_at(self, peer: Peer) -> Accounts:
         """The work queue's accounts, one per scheduling class, to which the work for the client ``peer`` is charged."""

@@ -10,6 +10,8 @@ WHOLE_RESPONSE: Final = "artemis.response"
 """ASGI extension, and the type of its message, ``WholeResponse``."""
 CONNECTION: Final = "artemis.connection"
 """Key of ASGI scopes. Its value is the ``ClientConnection``."""
+PLANS: Final = "artemis.plans"
+"""Key of ASGI scopes. Its value is the ``ConnectionPlans``."""
 SOCKET: Final = "artemis.socket"
 """ASGI extension of WebSocket scopes. Its value is the ``SocketProtocol``."""
 

@@ -42,9 +42,6 @@ GAP_SECONDS: Final = 0.13
 ELAPSED: Final = "artemis.elapsed"
 """Key of ASGI scopes and WebSocket messages. Its value returns the seconds since the request was sent."""
 
-CADENCE: Final = "artemis.cadence"
-"""Key of ASGI scopes. Its value is the connection's ``Cadence``: its latest request and idle time."""
-
 CERTIFICATE: Final = "artemis.certificate"
 """Key of ASGI scopes. Its value has the names in the client's certificate; absent without one."""
 

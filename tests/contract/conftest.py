@@ -1,13 +1,18 @@
-"""Repeats the tests of the routes that have a fast path with that path off, mostly as repetitions."""
+"""Repeats the tests of the routes that have a fast path with that path off, mostly as repetitions.
+
+The tests of reads also run with plans: each is sent twice on one connection, and the test gets the second response.
+"""
 
 from __future__ import annotations
 
 from fnmatch import fnmatch
 
+import httpx
 import pytest
 from msgspec.structs import replace
 
 from artemis.api.http.application import Application
+from tests.support.plan_comparison import send_twice
 
 REPEATED = (
     "test_golden.py::test_the_answer_is_the_one_in_the_file",
@@ -38,24 +43,60 @@ REPEATED = (
     "test_revocation.py::*",
 )
 REPEATED_IN_MAKE_TEST = ("test_http_registry_snake.py", "test_http_routing.py")
+WITH_PLANS = (
+    "test_golden.py::test_the_answer_is_the_one_in_the_file",
+    "test_canary_views.py::*",
+    "test_consul_catalog.py::*",
+    "test_consul_keys.py::*",
+    "test_consul_tokens.py::*",
+    "test_drains.py::*",
+    "test_http_*access.py::*",
+    "test_http_compression.py::*",
+    "test_http_discovery.py::*",
+    "test_http_eureka.py::*",
+    "test_http_keys.py::*",
+    "test_http_protection.py::*",
+    "test_http_reads.py::*",
+    "test_http_views.py::*",
+    "test_imports_lookups.py::*",
+    "test_imports_views.py::*",
+    "test_jwts.py::*",
+    "test_key_grants.py::*",
+    "test_read_limits.py::*",
+    "test_token_changes.py::*",
+)
+WITH_PLANS_IN_MAKE_TEST = ("test_http_discovery.py",)
 
 
 def pytest_generate_tests(metafunc):
     file = metafunc.definition.path.name
-    if any(fnmatch(f"{file}::{metafunc.definition.name}", pattern) for pattern in REPEATED):
-        off = pytest.param(False, id="router", marks=() if file in REPEATED_IN_MAKE_TEST else pytest.mark.repetition)
-        metafunc.parametrize("fast_path", [pytest.param(True, id=pytest.HIDDEN_PARAM), off], indirect=True)
+    variants = []
+    for variant, patterns, in_make_test in (
+        ("router", REPEATED, REPEATED_IN_MAKE_TEST),
+        ("plans", WITH_PLANS, WITH_PLANS_IN_MAKE_TEST),
+    ):
+        if any(fnmatch(f"{file}::{metafunc.definition.name}", pattern) for pattern in patterns):
+            variants.append(pytest.param(variant, marks=() if file in in_make_test else pytest.mark.repetition))
+    if variants:
+        metafunc.parametrize("fast_path", [pytest.param(None, id=pytest.HIDDEN_PARAM), *variants], indirect=True)
 
 
 @pytest.fixture(autouse=True)
 def fast_path(request):
     """Whether the fast path is on. If not, every application of the test gets ``fast_path = false``."""
-    is_on = getattr(request, "param", True)
+    variant = getattr(request, "param", None)
+    is_on = variant != "router"
     original = Application.__init__
+    send_once = httpx.ASGITransport.handle_async_request
 
     def without_fast_path(self, routes, probes, settings, **others):
         original(self, routes, probes, replace(settings, fast_path=False), **others)
 
+    async def with_plans(self, sent):
+        return await send_twice(self, sent) or await send_once(self, sent)
+
+    if variant == "plans":
+        request.getfixturevalue("monkeypatch").setattr(httpx.ASGITransport, "handle_async_request", with_plans)
     if not is_on:
         request.getfixturevalue("monkeypatch").setattr(Application, "__init__", without_fast_path)
     return is_on

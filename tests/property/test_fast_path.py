@@ -16,7 +16,7 @@ from artemis.api.service.access.authenticator import USES_SECONDS, digest_of
 from artemis.auth.tokens import DeleteToken, PutToken, Token
 from artemis.model import key_of
 from tests.support.examples import examples
-from tests.support.open_connections import LOOKUP, Server, heartbeat
+from tests.support.open_connections import LOOKUP, Server, get, heartbeat
 from tests.support.replica import instance, register, unregister
 from tests.support.virtual_time import run
 
@@ -34,6 +34,11 @@ REQUESTS = {
     "other path": heartbeat("a", headers=BEARER).replace(b"/artemis", b"").replace(b".json", b""),
     "register": heartbeat("b", headers=BEARER).replace(b"heartbeat", b"register"),
     "lookup": LOOKUP.replace(b"host:", BEARER + b"host:"),
+    "stale lookup": get("/api/discovery/service?serviceId=orders&consistency=stale", BEARER),
+    "Consul's health": get("/v1/health/service/orders", BEARER),
+    "Eureka's list": get("/eureka/apps", BEARER),
+    "Eureka's delta": get("/eureka/apps/delta", BEARER),
+    "Eureka's heartbeat": get("/eureka/apps/orders/a", BEARER).replace(b"GET", b"PUT"),
 }
 EVENTS = (
     *("nothing", "slow", "slow without allowance", "leader lost", "cut off", "outcome lost", "lagging", "not ready"),
@@ -99,7 +104,13 @@ async def happen(server, event):
 
 
 async def transcript(names, events, access, rate_limit, *, fast_path):
-    server = Server(fast_path=fast_path, access=AccessSettings(mode=access), rate_limits={"heartbeat": rate_limit})
+    server = Server(
+        fast_path=fast_path,
+        access=AccessSettings(mode=access),
+        rate_limits={"heartbeat": rate_limit},
+        consul=True,
+        region_id="lab",
+    )
     await happen(server, "healed")
     connections = [await server.connect(REQUESTS[name]) for name in names]
     seen = []
@@ -129,6 +140,12 @@ async def transcript(names, events, access, rate_limit, *, fast_path):
     rate_limit=st.sampled_from([1_000, 4, 12]),
 )
 @example(names=["heartbeat", "named timeout"], events=["slow", "healed"], access="off", rate_limit=1_000)
+@example(
+    names=["Eureka's heartbeat"],
+    events=["nothing", "cut off", "healed", "unregistered"],
+    access="enforce",
+    rate_limit=4,
+)
 @example(names=["heartbeat"], events=["token expired"], access="enforce", rate_limit=1_000)
 @example(names=["heartbeat"], events=["lagging", "registered again", "nothing"], access="off", rate_limit=3)
 def test_the_fast_path_changes_no_result(names, events, access, rate_limit):

@@ -1,11 +1,14 @@
 """Every read gets the same response with and without the response cache, whatever has happened in between.
 
+The same holds for the plans of repeated reads, whose responses are compared with those of their handlers.
+
 The two deliberate delays are left out: the registries are small, and the delta is read at a linearizable level.
 """
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing
 from uuid import uuid4
 
 import pytest
@@ -23,9 +26,10 @@ from artemis.nodes.model import SetMemberMeta
 from tests.agreement.rules import Instance
 from tests.agreement.scenario import SERVICES, Scenario
 from tests.agreement.tour import tour
-from tests.support.cache_comparison import Comparison, StaleResponse, cached_reads
+from tests.support.cache_comparison import Comparison, Read, StaleResponse, cached_reads
 from tests.support.declared_writes import Node
 from tests.support.http import snake_instance, snake_key
+from tests.support.plan_comparison import PlanComparison
 from tests.support.planting import plant
 from tests.support.sample_writes import HOLDER, SETTINGS, WRITES, Write, consul, coordinate, in_catalog, order, post
 
@@ -36,6 +40,11 @@ LIMITS = {
     "others": {"read_services": ["web", "billing", "stock"], "read_keys": ["config/", "old"]},
 }
 READS = cached_reads(["orders", "billing", "shop", "web", "db"], ["external", "n1"], "eu")
+PLANNED_READS = [
+    *cached_reads(["orders", "web", "db"]),
+    *map(Read, ("/v1/kv/config/a?raw", "/v1/kv/config/c", "/v1/kv/old?stale", "/api/keys/get?key=old")),
+    *map(Read, ("/v1/health/service/orders?stale", "/api/discovery/service?service_id=orders&region_id=local")),
+]
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -96,6 +105,22 @@ class World:
         asyncio.run(self.comparison.run({name: self.secrets[name] for name in callers}, encodings))
 
 
+class PlanWorld(World):
+    """Repeats the reads on connections that stay open."""
+
+    def __init__(self, monkeypatch, reads=PLANNED_READS):
+        super().__init__(monkeypatch)
+        self.comparison = PlanComparison(self.node.app, reads)
+        self._runner = asyncio.Runner()
+
+    def compare(self, callers=LIMITS, encodings=("gzip", "identity")):
+        self._runner.run(self.comparison.run({name: self.secrets[name] for name in callers}, encodings))
+
+    def close(self):
+        self.comparison.close()
+        self._runner.close()
+
+
 def member(region="local", host="n1.test"):
     return Announce(Member(node_id="n1", url=f"http://{host}:8080", region_id=region, zone_id="zone1"))
 
@@ -151,7 +176,7 @@ def run_events(world):
         world.compare()
 
 
-def run_regions(reads=None):
+def run_regions(reads=None, comparison_class=Comparison):
     """The tour of the agreement test: imports, failover, canaries, pull-outs and holds."""
     reads = reads or cached_reads([*SERVICES, "orders@eu"], ["10.1.0.2"], "eu", "orders-1")
     with Scenario(observed=["us"], only=[]) as scenario:
@@ -159,10 +184,12 @@ def run_regions(reads=None):
         region.app.state.deps.layer.authorizer.use(ENFORCE)
         tokens = {name: {"id": name, "right": "read", **LIMITS[name]} for name in ("everything", "orders")}
         secrets = {name: region.post("/api/tokens/create", body)["token"] for name, body in tokens.items()}
-        comparison = Comparison(region.app, reads)
+        comparison = comparison_class(region.app, reads)
         scenario._compare_views = lambda *_: comparison.run(secrets, ["gzip"])
         tour(scenario)
         scenario.register(Instance("snake", "eu", "stock", 1))  # changes only an import
+        if isinstance(comparison, PlanComparison):
+            comparison.close()
 
 
 @settings(max_examples=settings().max_examples // 8, phases=[Phase.generate])  # shrinking takes minutes
@@ -199,9 +226,41 @@ def test_imports_failover_and_canaries():
     run_regions()
 
 
+@pytest.mark.slow
+@settings(max_examples=settings().max_examples // 8, phases=[Phase.generate])
+@given(st.lists(STEPS, min_size=4, max_size=12), st.sampled_from(list(LIMITS)), st.sampled_from(["gzip", "identity"]))
+def test_generated_steps_between_repeats(steps, caller, encoding):
+    with pytest.MonkeyPatch.context() as monkeypatch, closing(PlanWorld(monkeypatch)) as world:
+        world.compare([caller], [encoding])
+        for action, *arguments in steps:
+            getattr(world, action)(*arguments)
+            world.compare([caller], [encoding])
+
+
+@pytest.mark.slow
+def test_repeats_after_expiry_reloads_and_changes_of_tokens_and_members(monkeypatch):
+    with closing(PlanWorld(monkeypatch)) as world:
+        run_events(world)
+    families = ("/v1/kv/", "/v1/health/", "/eureka/apps", "/api/keys/", "/api/discovery/traefik", "/artemis/")
+    assert all(any(read.target.startswith(each) for read in world.comparison.planned) for each in families)
+
+
+@pytest.mark.slow
+def test_repeats_after_every_kind_of_write(monkeypatch):
+    with closing(PlanWorld(monkeypatch)) as world:
+        for write in WRITES:
+            world.write(write)
+            world.compare(["everything"], ["gzip"])
+
+
+@pytest.mark.slow
+def test_repeats_with_imports_failover_and_canaries():
+    run_regions(comparison_class=PlanComparison)
+
+
 CONSUL, NATIVE = "api.protocols.consul.catalog:CatalogRoutes", "api.protocols.artemis.discovery.routes:DiscoveryRoutes"
 EUREKA, VIEWS = "api.protocols.eureka.routes:EurekaRoutes", "api.protocols.views.lists:ListRoute"
-KEYS, ENVOY = "api.protocols.consul.kv:KeyRoutes.get", "api.protocols.views.envoy:serve_envoy"
+KEYS, ENVOY = "api.protocols.consul.kv:KeyRoutes._respond", "api.protocols.views.envoy:serve_envoy"
 OMISSIONS = {
     "Consul: the service": (
         f"{CONSUL}._service_version",
@@ -298,11 +357,21 @@ OMISSIONS_WITH_REGIONS = {
         "/v3",
     ),
 }
+OMISSIONS_OF_PLANS = {
+    "the access policy": (
+        "api.http.repeats:Repeater._current_body",
+        "self.policy_version() != read.policy_version",
+        "False",
+        "/v1/kv",
+    ),
+    "keys: the index": ("api.protocols.consul.kv:KeyRoutes._version", "view.consul_index", "0", "/v1/kv"),
+    "a lookup: its services": (f"{NATIVE}._version", "map(catalog.service_version, names)", "()", "/artemis"),
+}
 
 
 @pytest.mark.tools
 def test_every_omission_still_applies():
-    for *edit, _ in (*OMISSIONS.values(), *OMISSIONS_WITH_REGIONS.values()):
+    for *edit, _ in (*OMISSIONS.values(), *OMISSIONS_WITH_REGIONS.values(), *OMISSIONS_OF_PLANS.values()):
         with pytest.MonkeyPatch.context() as patch:
             plant(patch, *edit)
 
@@ -324,3 +393,14 @@ def test_an_omitted_dependency_on_another_region_is_found(monkeypatch, omission)
     plant(monkeypatch, *edit)
     with pytest.raises(StaleResponse):
         run_regions([read for read in cached_reads(SERVICES, region="eu") if read.target.startswith(prefix)])
+
+
+@pytest.mark.ci_sample(1)
+@pytest.mark.tools
+@pytest.mark.parametrize("omission", OMISSIONS_OF_PLANS)
+def test_an_omitted_dependency_of_a_plan_is_found(monkeypatch, omission):
+    *edit, prefix = OMISSIONS_OF_PLANS[omission]
+    plant(monkeypatch, *edit)
+    reads = [read for read in PLANNED_READS if read.target.startswith(prefix)]
+    with pytest.raises(StaleResponse), closing(PlanWorld(monkeypatch, reads)) as world:
+        run_events(world)

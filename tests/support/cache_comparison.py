@@ -94,12 +94,12 @@ class Comparison:
         for read in self._reads:
             for caller, secret in secrets.items():
                 with _emptied(cache):
-                    fresh = await self._send(read, _headers(read, secret, "identity"))
+                    fresh = await self._send(read, headers_of(read, secret, "identity"))
                 if fresh[0] == 200:
                     self.served.add(read)
                 for encoding in encodings:
                     head = self._heads.setdefault(
-                        (read, secret, encoding), CachedHeaders(_headers(read, secret, encoding))
+                        (read, secret, encoding), CachedHeaders(headers_of(read, secret, encoding))
                     )
                     cached = await self._send(read, head)
                     if cached != fresh:
@@ -137,7 +137,7 @@ class Comparison:
         return start["status"], received, re.sub(rb'"timestamp":[^,}]*', b"", body)
 
 
-def _headers(read, secret, encoding):
+def headers_of(read, secret, encoding):
     headers = {"host": "node.test", "accept": read.accept, "accept-encoding": encoding}
     if secret:
         headers["authorization"] = f"Bearer {secret}"

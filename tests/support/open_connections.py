@@ -1,6 +1,7 @@
 """The HTTP server on an in-memory cluster, with connections that stay open. It runs in virtual time."""
 
 import asyncio
+from functools import wraps
 
 import orjson
 from prometheus_client import CollectorRegistry
@@ -15,9 +16,18 @@ from tests.support.http import NOW_MS
 from tests.support.loopback import LoopbackCluster
 from tests.support.replica import instance, register
 from tests.support.transports import ToldTransport
+from tests.support.virtual_time import run
 
 IDLE_S = 7.0
 LOOKUP = b"GET /api/discovery/service?serviceId=orders HTTP/1.1\r\nhost: a\r\n\r\n"
+
+
+def virtual(story):
+    return wraps(story)(lambda *args, **kwargs: run(story(*args, **kwargs)))
+
+
+def get(target, headers=b""):
+    return b"GET %b HTTP/1.1\r\nhost: a\r\n%b\r\n" % (target.encode(), headers)
 
 
 def heartbeat(*names, headers=b"", **fields):

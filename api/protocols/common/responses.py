@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Literal
 
@@ -14,14 +14,23 @@ from artemis.api.http.compression import GZIP_HEADERS
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import cause_headers, denied_service_header, error_body
 from artemis.api.http.requests import ApiRequest
-from artemis.api.http.response_cache import ResponseBody
-from artemis.api.http.responses import NOT_APPLIED, UNKNOWN, ApiResponse, Code, Headers, Refusal, write_failed
+from artemis.api.http.response_cache import Content, ResponseBody
+from artemis.api.http.responses import (
+    NOT_APPLIED,
+    UNKNOWN,
+    ApiResponse,
+    Code,
+    Headers,
+    ReadBasis,
+    Refusal,
+    write_failed,
+)
 from artemis.api.protocols.dialects import ResponseKind
 from artemis.api.protocols.dialects.java import Java
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.cluster import health_of
 from artemis.api.service.discovery.catalog import CatalogReads
-from artemis.api.service.discovery.consistency import ReadResult
+from artemis.api.service.discovery.consistency import ReadOptions, ReadResult
 from artemis.api.service.discovery.imports import ImportStatuses
 from artemis.api.service.errors import NotFound, PermissionDenied, PreconditionFailed, ReadDenied, StateConflict
 from artemis.api.service.operations import Operation
@@ -76,6 +85,24 @@ def body_response(read: ReadResult, found: ResponseBody, media_type: bytes = b"a
         rest=found.rest,
         stream=found.stream,
     )
+
+
+def basis_of(
+    deps: Dependencies,
+    options: ReadOptions,
+    read: ReadResult,
+    version: Callable[[], Hashable],
+    record: Callable[[], None] | None = None,
+    content: Content | None = None,
+) -> ReadBasis | None:
+    """The ``ReadBasis`` of a response from the current state, or None if its repeats need the handler.
+
+    The headers of imported regions show their age, so such a response is never the same twice. ``version`` must
+    therefore change when a service of the response fails over to an import.
+    """
+    if read.imports:
+        return None
+    return ReadBasis(options, deps.layer.catalog.applied_index, version, record, content)
 
 
 def import_headers(imports: ImportStatuses) -> Headers:

@@ -14,14 +14,14 @@ from artemis.api.config.addresses import Url
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.response_cache import Content, SharedList
-from artemis.api.http.responses import ApiResponse
+from artemis.api.http.responses import ApiResponse, ReadBasis
 from artemis.api.http.streaming import Piece
 from artemis.api.protocols.common.selection import read_rule
 from artemis.api.protocols.consul import selectors
 from artemis.api.protocols.consul.encoding import Entry, Json
 from artemis.api.protocols.consul.fields import boolean_of
 from artemis.api.protocols.consul.filtering import Filters, Predicate, RowFilter
-from artemis.api.protocols.consul.queries import Describe, Queries, body_key, known_index, path_name
+from artemis.api.protocols.consul.queries import BlockingRead, Describe, Queries, body_key, known_index, path_name
 from artemis.api.protocols.consul.rows import (
     Lines,
     Rows,
@@ -115,8 +115,21 @@ class CatalogRoutes:
         describe = partial(self._service_content, request, shape, wanted)
         read = await self._queries.blocking(request, request.parsed(_service_name), describe=describe, passing=passing)
         content = describe(read.region, read.service_id)
-        body = await self._deps.responses.get(content, gzip=request.summary.accepts_gzip)
-        return read.response(body)
+        basis = self._service_basis(request, read, passing=passing)
+        response = read.response(await self._deps.responses.get(content, gzip=request.summary.accepts_gzip))
+        response.basis = basis
+        return response
+
+    def _service_basis(self, request: ApiRequest, read: BlockingRead, *, passing: bool | None) -> ReadBasis | None:
+        service_id = read.service_id or ""
+        if canonical(service_id) == MEMBERS_SERVICE:
+            return None  # it shows the health of the members, which is not part of the applied state
+
+        def version() -> Hashable:
+            return self._service_version(None, service_id), self._queries.service_headers_version(service_id)
+
+        record = partial(self._deps.readers.record, request, "consul", (service_id,), False, passing)
+        return self._queries.basis(request, read, version, record)
 
     def _service_content(
         self, request: ApiRequest, shape: Shape, wanted: RowFilter, region: str | None, service_id: str | None

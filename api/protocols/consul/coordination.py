@@ -90,6 +90,9 @@ class Coordination:
 
     # Waiting for a leader
 
+    def has_default_timeout(self, request: ApiRequest) -> bool:
+        return request.parsed(self._deps.options.named_timeout_ms) is None
+
     def _deadline(self, request: ApiRequest, elapsed: Callable[[], float] | None = None) -> Deadline:
         named_ms = request.parsed(self._deps.options.named_timeout_ms)
         if named_ms is not None:

@@ -21,8 +21,8 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.response_cache import Content, ResponseBody
-from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.common.responses import import_headers
+from artemis.api.http.responses import ApiResponse, ReadBasis
+from artemis.api.protocols.common.responses import basis_of, import_headers
 from artemis.api.protocols.common.selection import wait_for_read
 from artemis.api.protocols.common.targets import REGION
 from artemis.api.protocols.consul.decoding import NO_CONNECT, NO_NAMESPACES
@@ -37,6 +37,7 @@ from artemis.api.service.discovery.rounds import SharedRounds
 from artemis.api.service.errors import PermissionDenied
 from artemis.api.service.text import shown, whole_number
 from artemis.changes import IMPORTED, LOCAL
+from artemis.consensus.status import ServingStatus
 from artemis.model import canonical
 
 WAIT_MS = 300_000
@@ -99,6 +100,12 @@ class BlockingRead(NamedTuple):
             rest=found.rest,
             stream=found.stream,
         )
+
+
+def _status_headers(status: ServingStatus) -> bytes:
+    """Encode the headers of ``BlockingRead.response`` that show the node's status."""
+    known_leader = b"true" if status.known_leader else b"false"
+    return b"x-consul-knownleader: %b\r\nx-consul-lastcontact: %d\r\n" % (known_leader, status.apply_lag_ms)
 
 
 def path_name(request: ApiRequest, what: str) -> str:
@@ -324,6 +331,26 @@ class Queries:
             imports = self._imports.of_services([service])
         index = self._consul_index(service, named)
         return BlockingRead(read.with_imports(imports), index, region, service, min_revision)
+
+    def basis(
+        self,
+        request: ApiRequest,
+        result: BlockingRead,
+        version: Callable[[], Hashable],
+        record: Callable[[], None] | None = None,
+    ) -> ReadBasis | None:
+        """As ``basis_of``. ``version`` must cover ``X-Consul-Index``."""
+        if asks_to_wait(request) or not self._is_own_datacenter(request.parameters.get("dc")):
+            return None
+        basis = basis_of(self._deps, request.parsed(self.read_options), result.read, version, record)
+        if basis is not None:
+            basis.status_headers = _status_headers
+        return basis
+
+    def service_headers_version(self, service: str) -> Hashable:
+        """A value that changes with the index of a service, and with the imports that its headers name."""
+        named = self._imports.region_named_by(service)
+        return self._consul_index(service, named), self._imports.of_services([service])
 
     def showing(self, result: BlockingRead, revision: int | None) -> BlockingRead:
         """Adapt ``result`` to a body that shows ``revision``. With a higher index, the client would miss changes."""

@@ -23,7 +23,7 @@ from artemis.api.protocols.coordination.schemas import CoordinationFault, KeyCha
 from artemis.api.service.context import CallContext
 from artemis.api.service.coordination.limits import OPERATIONS_MAX
 from artemis.api.service.coordination.wakeups import Topic, Wait
-from artemis.api.service.discovery.consistency import ReadResult
+from artemis.api.service.discovery.consistency import ReadOptions, ReadResult
 from artemis.api.service.discovery.watches import NOW, Since
 from artemis.api.service.errors import NotFound, NotRetained, PermissionDenied, StateConflict, WatchCompacted
 from artemis.api.service.operations import Operation
@@ -76,10 +76,17 @@ class Codec:
         return call, decode_body(content, schema)
 
     async def read(self, request: ApiRequest, schema: type[S]) -> tuple[ReadResult, S]:
-        """Parse a read's query, and wait for its consistency. The default is linearizable, regardless of settings."""
+        """Parse a read's query, and wait for its consistency."""
         query = _parse_query(request, schema)
-        options = self._deps.options.read(request, default="linearizable")
-        return await self._deps.layer.consistency.wait(options), query
+        return await self._deps.layer.consistency.wait(self.read_options(request)), query
+
+    def read_options(self, request: ApiRequest) -> ReadOptions:
+        """The options of a read. The default is linearizable, regardless of settings."""
+        return request.parsed(self._parse_read_options)
+
+    def _parse_read_options(self, request: ApiRequest) -> ReadOptions:
+        # Without the principal, because the result is shared with other connections that send the same head.
+        return self._deps.options.read(request, default="linearizable").by(None)
 
     def watch(self, request: ApiRequest, schema: type[S]) -> tuple[CallContext, S]:
         """The context and the query of a long poll."""

@@ -8,6 +8,7 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
+from artemis.api.protocols.common.responses import basis_of
 from artemis.api.protocols.coordination import schemas
 from artemis.api.protocols.coordination.codec import Codec, parse_since, parse_topic
 from artemis.api.service.coordination.keys import KeyCondition, KeyResult
@@ -18,6 +19,7 @@ from artemis.keys.model import DeleteKey, DeletePrefix, KeyHasRevision, KeyOpera
 
 class KeyRoutes:
     def __init__(self, deps: Dependencies, codec: Codec) -> None:
+        self._deps = deps
         self._keys = deps.layer.keys
         self._quotas = deps.layer.key_quotas
         self._codec = codec
@@ -57,7 +59,11 @@ class KeyRoutes:
     async def get(self, request: ApiRequest) -> ApiResponse:
         read, query = await self._codec.read(request, schemas.KeyQuery)
         entry = self._keys.get(request.principal, query.key)
-        return self._codec.respond(schemas.KeyResponse(read.revision, entry), read.level)
+        response = self._codec.respond(schemas.KeyResponse(read.revision, entry), read.level)
+        # The body has the revision. A change of the key's session takes one too.
+        catalog = self._deps.layer.catalog
+        response.basis = basis_of(self._deps, self._codec.read_options(request), read, lambda: catalog.revision)
+        return response
 
     async def page(self, request: ApiRequest) -> ApiResponse:
         read, query = await self._codec.read(request, schemas.KeysQuery)

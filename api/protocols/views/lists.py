@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
+from functools import partial
 from http import HTTPStatus
 
 from starlette.exceptions import HTTPException
@@ -14,7 +15,7 @@ from artemis.api.http.readers import ReaderProtocol
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.response_cache import Content, SharedList
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.common.responses import body_response, read_response
+from artemis.api.protocols.common.responses import basis_of, body_response, read_response
 from artemis.api.protocols.common.selection import Selection, read_selection, view_error, view_options, wait_for_read
 from artemis.api.protocols.common.views import View, Views
 from artemis.api.protocols.views import prometheus, traefik
@@ -51,7 +52,8 @@ class ListRoute:
         selection = request.parsed(self._selection)
         services, regions = selection.services, selection.regions
         scope = deps.layer.discovery.read_scope(request.principal, *services or ())
-        deps.readers.record(request, _PROTOCOLS[view.name], services)
+        record = partial(deps.readers.record, request, _PROTOCOLS[view.name], services)
+        record()
         options = view_options(deps, request)
         read = await wait_for_read(deps, options)
         if not view.names_imports and (regions or any(map(imports.region_named_by, services or ()))):
@@ -76,7 +78,13 @@ class ListRoute:
             lambda: self._views.joined(view, selection._replace(regions=regions, scope=scope)),
             shared,
         )
-        return body_response(read, await deps.responses.get(content, gzip=request.summary.accepts_gzip))
+        failover = partial(imports.in_failover, scope) if services is None else partial(imports.of_services, services)
+        basis = basis_of(deps, options, read, failover, record, content)
+        found = await deps.responses.get(content, gzip=request.summary.accepts_gzip)
+        response = body_response(read, found)
+        if not found.imports:  # an outdated list has the imports of its own time
+            response.basis = basis
+        return response
 
     def _selection(self, request: ApiRequest) -> Selection:
         return read_selection(self._deps, request.query, self._view.default_rule)

@@ -41,6 +41,11 @@ class CatalogReads:
     def revision(self) -> int:
         return self._node.registry.revision
 
+    @property
+    def applied_index(self) -> int:
+        """Grows with every change of the state, also with those that take no revision."""
+        return self._node.registry.applied_index
+
     def newest_revision(self, sources: Sources = LOCAL) -> int:
         """The revision of the last change of ``sources``. Other changes leave it as it is, so it suits a cache key."""
         return self._node.registry.newest_revision(sources)

@@ -26,7 +26,7 @@ from artemis.api.service.native.eureka import (
     stored_fields,
     with_common_fields,
 )
-from artemis.api.service.registration.service import RegistrationService, not_registered
+from artemis.api.service.registration.service import RegistrationService, WriteResult, not_registered
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.traffic.service import TrafficService
 from artemis.api.service.traffic.sweeps import wait_for_sweep
@@ -41,6 +41,7 @@ from artemis.api.service.writes.commit import Outdated, commit, optimistic, upda
 from artemis.api.service.writes.losses import dismiss_loss_of
 from artemis.api.service.writes.retries import earlier_result, idempotency_key
 from artemis.catalog.commands import InstanceIs, Renew, Unregister
+from artemis.errors import ArtemisError
 from artemis.evidence import Renewal
 from artemis.health.commands import RegisterChecked
 from artemis.management.edits import Begin, End, Manage
@@ -119,16 +120,16 @@ class EurekaService:
         with missed.recording(call, lambda: missed.of_registration([self._locate(subject)[0]])):
             return await self._write(call, subject, ("register", sent, fields), plan)
 
-    async def renew(self, call: CallContext, subject: Subject, last_dirty_timestamp: int | None) -> int:
+    async def renew(self, call: CallContext, subject: Subject, last_dirty_timestamp: int | None) -> WriteResult:
         """Renew a lease. Raises ``NotFound`` also if the client has to send its registration again.
 
         A request id is not needed: renewing twice is harmless.
         """
         self._authorize(call, subject)
 
-        async def attempt() -> int:
+        async def attempt() -> WriteResult:
             key, record = self._locate(subject)
-            if record is None or record.source != "own" or _is_outdated(record, last_dirty_timestamp):
+            if record is None or not _is_renewable(record, last_dirty_timestamp):
                 raise not_registered(key.service_id, key.instance_id)
             # The epoch (lease id) changes with the registration, so this condition detects a stale read. Renewals with
             # only an epoch condition can still be batched.
@@ -138,7 +139,7 @@ class EurekaService:
             result = await self._registration.renew(call, (item,), POLICY)
             if result.failures:
                 raise Outdated
-            return result.revision
+            return result
 
         def renewals() -> list[Renewal]:
             return [Renewal(key) for key in self._registration.possible_keys(subject.app, subject.instance_id)]
@@ -147,6 +148,14 @@ class EurekaService:
         # before it reaches ``RegistrationService.renew``.
         with self._registration.missed.recording(call, renewals):
             return await update(self._node, call, attempt)
+
+    def would_renew(self, subject: Subject, last_dirty_timestamp: int | None, lease_id: int) -> bool:
+        """Whether ``renew`` would propose to renew the lease ``lease_id`` now."""
+        try:
+            _, record = self._locate(subject)
+        except ArtemisError:
+            return False
+        return record is not None and record.lease_id == lease_id and _is_renewable(record, last_dirty_timestamp)
 
     async def unregister(self, call: CallContext, subject: Subject) -> int:
         try:
@@ -388,6 +397,10 @@ def _supersedes(stored: EurekaFields, sent: EurekaFields) -> bool:
     if stored.dated_by_server and sent.dated_by_server:
         return False
     return stored.last_dirty_timestamp > sent.last_dirty_timestamp
+
+
+def _is_renewable(record: Record, last_dirty_timestamp: int | None) -> bool:
+    return record.source == "own" and not _is_outdated(record, last_dirty_timestamp)
 
 
 def _is_outdated(record: Record | None, last_dirty_timestamp: int | None) -> bool:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from artemis.api.server.cadence import REPEAT_IDLE_S_MIN
+from artemis.api.server.plans import REPEAT_IDLE_S_MIN
 from benchmarks.registry_load import Artemis
 from benchmarks.slow_disk import INSTANCES, measure, slow_fsync
 from jepsen_lite.cluster import READY_S, Cluster

@@ -19,7 +19,7 @@ from artemis.consensus.proposals import PendingProposals
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.raft.staleness import StalenessBound
 from artemis.consensus.reads import ReadBarriers, ReadIndexQueue
-from tests.simulation.mutants.mutant import Named, Seeds, faults, mutant
+from tests.simulation.mutants.mutant import Named, Seeds, faults, mutant, rewrite
 
 STALE = "is older than|lacks|is gone before|after #"
 
@@ -226,3 +226,26 @@ def repeat_with_the_first_timeout(patch: pytest.MonkeyPatch) -> None:
         self.deadline = Deadline(self.deadline.extended_ms(repeater._node))
 
     patch.setattr(RepeatedHeartbeat, "__init__", storing_the_allowance)
+
+
+READS = "unit/api/http/test_repeated_reads.py::test_"
+LOST_PERMISSION = Named(READS + "a_repeat_is_refused_when_its_caller_has_lost_the_permission")
+
+
+@mutant(
+    "G4",
+    "repeats.Repeater.start_read",
+    Named(READS + "a_repeat_at_a_lagging_node_shows_what_another_node_has_acknowledged"),
+)
+def repeat_a_read_without_a_barrier(patch: pytest.MonkeyPatch) -> None:
+    rewrite(patch, Repeater.start_read, 'read.basis.options.consistency == "stale"', "True")
+
+
+@mutant("G4", "repeats.Repeater._confirm_reads", Named(READS + "reads_share_a_barrier_that_begins_after_their_arrival"))
+def join_a_barrier_that_has_begun(patch: pytest.MonkeyPatch) -> None:
+    rewrite(patch, Repeater._confirm_reads, "self._reads = []", "self._loop.call_later(1, reads.clear)")
+
+
+@mutant("P3", "repeats.Repeater._current_body", LOST_PERMISSION)
+def repeat_a_read_under_the_old_access_policy(patch: pytest.MonkeyPatch) -> None:
+    rewrite(patch, Repeater._current_body, "self.policy_version() != read.policy_version", "False")

@@ -5,7 +5,8 @@ A dialect (the JSON format of one client family) encodes each service, and ``api
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Hashable, Sequence
+from functools import partial
 
 import orjson
 
@@ -15,16 +16,16 @@ from artemis.api.http.errors import bad_request
 from artemis.api.http.json_bounds import SERVICES_MAX, VALUES_PER_SERVICE
 from artemis.api.http.requests import TIMEOUT_MS, ApiRequest
 from artemis.api.http.response_cache import Content
-from artemis.api.http.responses import ApiResponse, Refusal
+from artemis.api.http.responses import ApiResponse, ReadBasis, Refusal
 from artemis.api.http.streaming import collect
 from artemis.api.protocols.artemis.discovery.single_lookup import SingleLookup
-from artemis.api.protocols.common.responses import body_response, read_response
+from artemis.api.protocols.common.responses import basis_of, body_response, read_response
 from artemis.api.protocols.common.selection import read_rule
 from artemis.api.protocols.common.warnings import warning_header
 from artemis.api.protocols.dialects import DataMap, Dialect
 from artemis.api.protocols.dialects.bodies import read_lookup, read_query, read_service, read_single_lookup
 from artemis.api.protocols.dialects.parsing import DialectRequest, parse_scope, select_dialect
-from artemis.api.service.discovery.consistency import ReadResult
+from artemis.api.service.discovery.consistency import ReadOptions, ReadResult
 from artemis.api.service.discovery.routing import NO_RULE
 from artemis.api.service.slicing import BATCH_BYTES, LIGHT_BATCH_SIZE, Slicer, slices
 from artemis.api.service.text import is_blank, shown
@@ -40,6 +41,8 @@ REPEATED = "request.discoveryConfigs: must not repeat large services"
 REPEATED_BYTES_MAX = 4 * 1024 * 1024
 """Limit for repeated services in one response. As on the Java server, a service appears as often as the request names
 it, but 5,000 copies of a large service would be gigabytes."""
+PLANNED_SERVICES_MAX = 8
+"""A lookup of more services gets no plan: the memory for their names and versions would exceed the plan's estimate."""
 
 
 class DiscoveryRoutes:
@@ -73,6 +76,7 @@ class DiscoveryRoutes:
             warnings = [warning_header(f"{shown(min(denied))}: is shown as empty, because the token may not read it.")]
         read, found = await self._discovery.lookup(options, permitted, body.region_id, body.zone_id)
         self._deps.readers.record(request, "artemis", tuple(permitted))
+        basis = None if warnings else self._basis(request, options, read, tuple(names))
         encoder = dialect.revised_service if options.instance_revisions else dialect.service
         if len(names) == 1 and found:  # fast path for one service; the general path below costs 10% more
             service = found[names[0]]
@@ -86,6 +90,7 @@ class DiscoveryRoutes:
                 response = read_response(read, *dialect.encode_services([fragment]))
             if version is not None:
                 response.identity = ("lookup", encoder, service.service_id), version
+            response.basis = basis
             return response
         services = {service.service_id: service for service in found.values()}
         if len(names) > LIGHT_BATCH_SIZE:
@@ -108,7 +113,21 @@ class DiscoveryRoutes:
             pieces = [b"".join(pieces)]
         response = read_response(read, *pieces, headers=warnings)
         response.identity = identity
+        response.basis = basis
         return response
+
+    def _basis(
+        self, request: DialectRequest, options: ReadOptions, read: ReadResult, names: tuple[str, ...]
+    ) -> ReadBasis | None:
+        """The basis of a response that shows the services with these ``names``."""
+        if len(names) > PLANNED_SERVICES_MAX:
+            return None
+        record = partial(self._deps.readers.record, request, "artemis", names)
+        return basis_of(self._deps, options, read, partial(self._version, names), record)
+
+    def _version(self, names: tuple[str, ...]) -> Hashable:
+        catalog, imports = self._deps.layer.catalog, self._deps.layer.imports
+        return tuple(map(catalog.service_version, names)), imports.of_services(names)
 
     async def service(self, request: DialectRequest) -> ApiResponse:
         """Look up the service that is named in the body or, with GET, by ``?serviceId=…``."""
@@ -126,6 +145,7 @@ class DiscoveryRoutes:
             raise Refusal("bad-request", NO_CONFIG)
         read, found = await self._discovery.lookup(options, (service_id,), body.region_id, body.zone_id)
         self._deps.readers.record(request, "artemis", (service_id,))
+        basis = self._basis(request, options, read, (service_id,))
         service, identity = found.get(service_id), None
         if service is not None:
             encoder = dialect.revised_service if options.instance_revisions else dialect.service
@@ -136,6 +156,7 @@ class DiscoveryRoutes:
                 identity = ("service", encoder, service.service_id), self._services.version(service)
                 fragment = await self._services.one(encoder, service)
             else:
+                basis = None  # the filter by region also depends on the regions of the members
                 records = await self._services.visible_records(service, wanted)
                 table = await self._deps.layer.router.table(service, encoder.rule)
                 fragment = await encoder.encode_in_slices(service.service_id, records, table)
@@ -147,6 +168,7 @@ class DiscoveryRoutes:
             hold(len(fragment))  # charge the response's copy of the fragment to the request's memory
         response = read_response(read, dialect.encode_service(fragment))
         response.identity = identity
+        response.basis = basis
         return response
 
     async def services(self, request: DialectRequest) -> ApiResponse:

@@ -1,8 +1,8 @@
-"""A heartbeat that repeats the previous request of its connection skips the handler, unnoticed. Time is virtual."""
+"""A heartbeat that its connection has sent before skips the handler, unnoticed. Time is virtual."""
 
 import asyncio
 import re
-from functools import partial, wraps
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -16,14 +16,11 @@ from artemis.api.service.pacing import PATIENCE_S_MAX
 from artemis.auth.issuers import Issuer, PutIssuer
 from artemis.auth.tokens import ExtendedToken, PutExtendedToken, PutToken, Token
 from artemis.model import key_of
+from benchmarks.eureka_load import registration
 from tests.support.identity import jwk, sign
-from tests.support.open_connections import IDLE_S, LOOKUP, Server, heartbeat
+from tests.support.open_connections import IDLE_S, LOOKUP, Server, heartbeat, virtual
 from tests.support.replica import instance, register, unregister
 from tests.support.virtual_time import run
-
-
-def virtual(story):
-    return wraps(story)(lambda *args, **kwargs: run(story(*args, **kwargs)))
 
 
 def responses(connection):
@@ -166,6 +163,34 @@ async def test_a_waiting_heartbeat_gets_its_response(event, is_registered):
     first, *later = connection.transport.written.split(b"HTTP/1.1 200")[1:]
     assert (b"data-not-found" not in first, len(later)) == (is_registered, event == "pipelined request")
     assert connection.transport.is_closing() == (event in ("half-close", "shutdown"))
+    await server.close()
+
+
+@virtual
+async def test_other_requests_between_heartbeats_do_not_hide_that_a_lease_is_about_to_expire():
+    server = Server()
+    connection = await server.connect(heartbeat("a"), "a", ttl_ms=2 * int(IDLE_S * 1000))
+    await server.send(connection, LOOKUP, IDLE_S)
+    await server.begin_period()
+    cycle = connection.cycle
+    assert (await server.send(connection, heartbeat("a"))).startswith(b"HTTP/1.1 200")
+    assert connection.cycle is cycle
+    await server.close()
+
+
+@virtual
+async def test_a_heartbeat_of_eureka_is_a_repeat_until_its_client_has_to_register_again():
+    server = Server()
+    body = registration("ORDERS", "a", "10.0.0.1", {})
+    head = b"POST /eureka/apps/ORDERS HTTP/1.1\r\ncontent-type: application/json\r\ncontent-length: %d\r\n\r\n"
+    operator = await server.connect(head % len(body) + body)
+    request = b"PUT /eureka/apps/ORDERS/a HTTP/1.1\r\n\r\n"
+    connection = await server.connect(request)
+    cycle = connection.cycle
+    assert (await server.send(connection, request, IDLE_S)).startswith(b"HTTP/1.1 200")
+    assert connection.cycle is cycle
+    await server.send(operator, request.replace(b"/a HTTP", b"/a/status?value=UNKNOWN HTTP"))
+    assert (await server.send(connection, request, IDLE_S)).startswith(b"HTTP/1.1 404")
     await server.close()
 
 
