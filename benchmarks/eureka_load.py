@@ -8,7 +8,7 @@ import itertools
 import math
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 
 import orjson
 
@@ -105,7 +105,12 @@ class EurekaLoad:
         if number == self._redeploying:
             return
         path = f"{self._path(number)}?status=UP&lastDirtyTimestamp={DIRTY_TIMESTAMP}"
-        await self._send(connection, "heartbeats", "PUT", path, client_headers(number) | {"Content-Length": "0"})
+        headers, instance_id = client_headers(number) | {"Content-Length": "0"}, self._ids[number]
+
+        def is_cancelled() -> bool:
+            return number == self._redeploying or self._ids[number] != instance_id
+
+        await self._send(connection, "heartbeats", "PUT", path, headers, may_be_missing=is_cancelled)
 
     async def redeploy(self, count: int, seconds: float) -> None:
         """Cancel ``count`` instances, evenly spread over ``seconds``, and register each under a new id."""
@@ -135,9 +140,19 @@ class EurekaLoad:
         return f"{FULL_LIST}{_application(number)}/{self._ids[number]}"
 
     async def _send(
-        self, connection: Connection, kind: str, method: str, path: str, headers: Mapping[str, str], body: bytes = b""
+        self,
+        connection: Connection,
+        kind: str,
+        method: str,
+        path: str,
+        headers: Mapping[str, str],
+        body: bytes = b"",
+        may_be_missing: Callable[[], bool] = lambda: False,
     ) -> Answer | None:
-        """Send and count a request. Returns None if it fails."""
+        """Send and count a request. Returns None if it fails.
+
+        ``may_be_missing`` says whether a 404 is right, because a cancellation has overtaken the request.
+        """
         try:
             response = await connection.request(method, path, body, headers, timeout_s=TIMEOUT_S)
         except (NotSent, Lost) as exc:
@@ -146,6 +161,8 @@ class EurekaLoad:
             if response.status in (200, 204):
                 self.counts[kind] += 1
                 return response
+            if response.status == 404 and may_be_missing():
+                return None
             reason = f"{response.status} {response.body[:200]!r}"
         self.counts["failures"] += 1
         self.last_failure = f"{method} {path}: {reason}"
