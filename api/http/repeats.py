@@ -21,6 +21,7 @@ from collections.abc import Callable, Hashable
 from contextvars import Context
 from functools import partial
 from math import inf
+from operator import attrgetter
 from typing import Final
 
 from msgspec.structs import replace
@@ -38,7 +39,7 @@ from artemis.api.server.plans import REPEAT_IDLE_S_MIN, ConnectionPlans, Plan, W
 from artemis.api.service.access.guard import DENIALS
 from artemis.api.service.access.principal import Principal
 from artemis.api.service.context import Deadline
-from artemis.api.service.pacing import patience_s
+from artemis.api.service.pacing import GROUP_INTERVAL_MS, patience_s
 from artemis.api.service.registration.batching import Batch
 from artemis.api.service.registration.missed import MissedRenewals
 from artemis.api.service.registration.renewals import BATCH_LEASES_MAX, RenewedLeases, all_renewed
@@ -69,6 +70,7 @@ class RepeatedHeartbeat(Plan):
         "_repeater",
         "answered_at",
         "arrived_at",
+        "beat_header",
         "body",
         "connection",
         "deadline",
@@ -76,6 +78,7 @@ class RepeatedHeartbeat(Plan):
         "is_renewable",
         "leases",
         "original",
+        "respond_by",
         "route",
         "waited_s",
     )
@@ -92,6 +95,7 @@ class RepeatedHeartbeat(Plan):
         """The deadline of the request, measured from ``arrived_at``."""
         self.leases = leases
         self.is_renewable = response.is_renewable
+        self.beat_header = response.beat_header
         self.body = response.body
         """The body of the response to a success."""
         self.connection: WaitingConnection | None = None
@@ -100,6 +104,8 @@ class RepeatedHeartbeat(Plan):
         """When the waiting heartbeat arrived, on the clock of the event loop."""
         self.answered_at: float = request.scope[CONNECTION].loop.time()
         """When the previous one got its response, on the same clock."""
+        self.respond_by = 0.0
+        """When the patience of the waiting heartbeat ends, on the same clock."""
         self.waited_s = 0.0
         """The age of the heartbeat when it joined a batch."""
         self.first = 0
@@ -112,7 +118,9 @@ class RepeatedHeartbeat(Plan):
         self.arrived_at = now
         # The previous renewal was committed just before its response. Other requests may have followed it.
         expires_in_ms = self.leases.ttl_ms - int(max(idle_s, now - self.answered_at) * 1000)
-        self._repeater.wait(self, patience_s(idle_s, self.deadline.timeout_ms, expires_in_ms))
+        patience = patience_s(idle_s, self.deadline.timeout_ms, expires_in_ms)
+        self.respond_by = now + patience
+        self._repeater.wait(self, patience)
         return True
 
     def take_connection(self) -> WaitingConnection:
@@ -446,9 +454,19 @@ class Repeater:
 
     def _on_finished(self, batch: Batch[int, Renewed], heartbeats: list[RepeatedHeartbeat]) -> None:
         responses: dict[tuple[str, bytes], ApiResponse] = {}
-        for start in range(0, len(heartbeats), ITEMS_PER_STEP):
+        # Respond to a large batch group by group, so that it holds up no other work, but within each one's patience.
+        # A process that is short of CPU would wake up too late, and leaves the order to its work queue.
+        may_pause = not self._account.queue.cpu_share.is_scarce
+        heartbeats.sort(key=attrgetter("respond_by"))
+        now = self._loop.time()
+        for number, start in enumerate(range(0, len(heartbeats), ITEMS_PER_STEP)):
             group = heartbeats[start : start + ITEMS_PER_STEP]
-            self._account.run_or_queue(partial(self._respond, batch, group, responses))
+            step = partial(self._respond, batch, group, responses)
+            at = min(now + number * GROUP_INTERVAL_MS / 1000, group[0].respond_by)
+            if may_pause and at > now:
+                self._loop.call_at(at, self._account.run_or_queue, step)
+            else:
+                self._account.run_or_queue(step)
 
     def _respond(
         self,
@@ -497,10 +515,14 @@ class Repeater:
 
     def _send(self, heartbeat: RepeatedHeartbeat, response: ApiResponse) -> None:
         heartbeat.answered_at = self._loop.time()
-        self._observe(heartbeat.route.operation.name, response.outcome, heartbeat.answered_at - heartbeat.arrived_at)
+        age_s = heartbeat.answered_at - heartbeat.arrived_at
+        self._observe(heartbeat.route.operation.name, response.outcome, age_s)
+        head = response.node_headers
+        if heartbeat.beat_header is not None and response.outcome == "success":
+            head += heartbeat.beat_header(age_s)
         connection = heartbeat.take_connection()
         account = connection.accounts["renewal"]
-        account.run(connection.answer_repeat, response.status_code, response.node_headers, response.body)
+        account.run(connection.answer_repeat, response.status_code, head, response.body)
 
 
 def _size_of(request: ApiRequest, sent: bytes) -> int:

@@ -29,15 +29,17 @@ from collections.abc import Awaitable, Callable
 from contextvars import Context
 from math import inf
 
+from artemis.api.load.queue import ITEMS_PER_STEP
+
 PATIENCE_S_MAX = 0.4
 BEAT_MS = 380
 LINGER_S = 0.015
 """How long after a beat the leader waits for the other nodes. A beat and this wait fit into ``PATIENCE_S_MAX``."""
-LEAD_MS = 30
+LEAD_MS = 20
 """How long before a beat clients should arrive at the latest. It covers their timers and the jitter of the network."""
-ARRIVALS_PER_MS = 10
-"""The rate at which clients should arrive before a beat. Their requests then take a fraction of the event loop,
-so that a large fleet does not hold up other requests."""
+GROUP_INTERVAL_MS = 4
+"""The clients of a beat arrive, and get their responses, in groups of ``ITEMS_PER_STEP`` that are this far apart. They
+then take a fraction of the event loop, so that a large fleet does not hold up other requests."""
 EXPIRY_MARGIN_MS = 1_000
 """Covers the lag of the applied lease clock. A heartbeat this close to its expiry is never delayed."""
 COMMIT_WAIT_S_MAX = 0.2
@@ -112,8 +114,9 @@ class Pacer:
         Returns the milliseconds from the arrival of its current heartbeat, ``age_s`` ago, to that moment. The client
         counts them from when it sent the heartbeat, so the delay of the network cancels out.
         """
+        group = self._announced // ITEMS_PER_STEP
         self._announced += 1
-        lead_ms = LEAD_MS + self._announced // ARRIVALS_PER_MS % (BEAT_MS - LEAD_MS)
+        lead_ms = LEAD_MS + group * GROUP_INTERVAL_MS % (BEAT_MS - LEAD_MS)
         arrived_ms = self._now_ms() - round(age_s * 1000)
         return (-lead_ms - arrived_ms) % BEAT_MS
 

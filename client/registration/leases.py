@@ -9,6 +9,9 @@ The schedule of one lease, in fractions of its TTL::
 An attempt therefore starts at least every third of the TTL. An outage shorter than 1/24 of the TTL, including its
 failed attempts, delays the next renewal to half of the TTL at most.
 
+Nodes commit renewals on a *beat*, and announce when to send them. A renewal is moved forward to such a moment, by at
+most a tenth of its interval, so that it does not have to wait at the node.
+
 A failed renewal is always retried before the lease expires. Every backoff shrinks as the lease nears its end
 (``Lease.backoff_s_max``), and no other request of the heartbeat loop delays a renewal by more than a sixth of its TTL
 (``HeartbeatScheduler.slack_s``).
@@ -20,6 +23,7 @@ from __future__ import annotations
 
 import math
 import random
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
@@ -40,6 +44,7 @@ BatchKind = Literal["unregister", "register", "renew"]
 
 BATCH_INSTANCES_MAX = 500
 """Instances per heartbeat request, which keeps it near 200 kB. Nodes may accept fewer."""
+BEAT_HEADER = "x-artemis-beat"
 
 
 @dataclass(eq=False, kw_only=True, slots=True)
@@ -132,6 +137,25 @@ class HeartbeatBatch:
     budget_s: float
 
 
+@dataclass(frozen=True, slots=True)
+class Beat:
+    """The moments at which a node wants renewals to be sent: ``at``, and every ``period_s`` before and after."""
+
+    at: float
+    period_s: float
+
+    @classmethod
+    def parse(cls, header: str, sent_at: float) -> Beat | None:
+        """Read ``BEAT_HEADER`` from the response to a renewal that was sent at ``sent_at``."""
+        match = re.match(r"offset=(\d{1,6}), period=([1-9]\d{0,5})\b", header)
+        if match is None:
+            return None
+        return cls(sent_at + int(match[1]) / 1000, int(match[2]) / 1000)
+
+    def last_before(self, time: float) -> float:
+        return time - (time - self.at) % self.period_s
+
+
 class HeartbeatScheduler:
     """Schedules all leases of one client. One batch is in flight at a time: ``take``, send, then ``complete`` or
     ``fail``."""
@@ -140,6 +164,8 @@ class HeartbeatScheduler:
         self._rng = rng
         self._leases: dict[InstanceKey, Lease] = {}
         self._orphans: list[Lease] = []
+        self.beat: Beat | None = None
+        """What the response to the last renewal has announced."""
         self.batch_max = BATCH_INSTANCES_MAX
         """Instances per request. Halved when a node rejects a request as too large."""
         self._register_max = BATCH_INSTANCES_MAX
@@ -388,7 +414,11 @@ class HeartbeatScheduler:
         lease.must_register = False
         lease.is_refused = False
         lease.failures = 0
-        lease.due_at = began_at + lease.ttl_s / 3 * jitter
+        interval_s = lease.ttl_s / 3 * jitter
+        lease.due_at = began_at + interval_s
+        # With a short interval, the beat would cause many more renewals.
+        if self.beat is not None and self.beat.period_s <= interval_s / 10:
+            lease.due_at = self.beat.last_before(lease.due_at)
 
     def _jitter(self) -> float:
         """Return a random factor for the renewal interval. A batch shares one factor, so that its leases are renewed

@@ -12,7 +12,15 @@ from artemis.client.connection.responses import FailedInstance, decode_versions
 from artemis.client.connection.wire import UNCONDITIONAL, Precondition, WriteItem, from_wire
 from artemis.client.errors import Refused
 from artemis.client.registration.calls import RegistrationCalls, describe
-from artemis.client.registration.leases import HeartbeatBatch, HeartbeatScheduler, Lease, is_too_large, match_failures
+from artemis.client.registration.leases import (
+    BEAT_HEADER,
+    Beat,
+    HeartbeatBatch,
+    HeartbeatScheduler,
+    Lease,
+    is_too_large,
+    match_failures,
+)
 from artemis.client.registration.sharing import RELEASE_TTL_MS_MIN, StoredRegistration, WorkerDetector, decode_renewals
 from artemis.client.results import WatchChanges
 from artemis.errors import ArtemisError, Unavailable
@@ -121,6 +129,8 @@ class Registrar:
             await self.observe_workers(batch.leases, WorkerDetector.observe)
         call = self._calls.heartbeat(batch)
         result = await self._connection.call(call, self._runtime.stopping)
+        if batch.kind == "renew":
+            self._scheduler.beat = Beat.parse(result.response.headers.get(BEAT_HEADER, ""), call.attempt_started_at)
         if batch.kind == "renew" and any(lease.workers is not None for lease in batch.leases):
             renewals = decode_renewals(result.response, len(batch.leases))
             self._nodes_report_renewals = renewals is not None

@@ -25,6 +25,25 @@ def test_heartbeats_keep_a_lease_and_begin_within_a_third_of_the_ttl(driver: Dri
     assert all("x-artemis-request-id" not in request.headers for request in cluster.sent("heartbeat.json"))
 
 
+def test_heartbeats_follow_the_beat_for_as_long_as_the_node_announces_it(driver: Driver, cluster: FakeCluster) -> None:
+    period_ms = int(TTL_S * 1000 / 3 * 0.8 / 10) - 1
+    cluster.extra_headers = {"x-artemis-beat": f"offset=7, period={period_ms}"}
+    sent_at: list[float] = []
+    registration = driver.register(ORDERS)
+    cluster.on_request = lambda request: sent_at.append(driver.time.now)
+
+    def due_ms() -> float:
+        """Await a renewal, and return how long after it the next one is due."""
+        count = len(sent_at)
+        driver.until(lambda: len(sent_at) > count and registration.last_renewed == sent_at[-1])
+        return 1000 * (registration._lease.due_at - sent_at[-1])
+
+    for _ in range(3):
+        assert round(due_ms(), 3) % period_ms == 7
+    cluster.extra_headers = {}
+    assert {round(due_ms(), 3) % period_ms for _ in range(3)} != {7}
+
+
 def test_all_registrations_travel_in_one_heartbeat(driver: Driver, cluster: FakeCluster) -> None:
     for number in range(5):
         driver.register(Instance(service_id="orders", instance_id=f"orders-{number}", url="http://x/"))

@@ -6,6 +6,7 @@ import random
 from collections.abc import Callable
 from itertools import pairwise
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -13,6 +14,7 @@ from artemis.client.connection.responses import FailedInstance
 from artemis.client.errors import Refused
 from artemis.client.registration.leases import (
     BATCH_INSTANCES_MAX,
+    Beat,
     HeartbeatBatch,
     HeartbeatScheduler,
     Lease,
@@ -297,3 +299,23 @@ def test_after_the_loss_of_its_place_there_is_nothing_to_wait_for() -> None:
     plan.complete(taken(plan, 7.0), [replaced], 7.0, 7.1)
     assert lease.state == "lost"
     assert plan.delay_s(7.1) is None
+
+
+@given(st.integers(1_000, 600_000), st.integers(0, 999_999), st.integers(1, 2_000), st.floats(-100, 0))
+def test_a_beat_moves_a_renewal_only_forward_and_only_a_little(ttl_ms, offset_ms, period_ms, sent_at):
+    usual, moved = lease_of(ttl_ms=ttl_ms), lease_of(ttl_ms=ttl_ms)
+    plan_with(usual)
+    plan = plan_with()
+    plan.beat = Beat.parse(f"offset={offset_ms}, period={period_ms}", sent_at)
+    plan.add(moved, 0.0)
+    assert 0.9 * usual.due_at - 1e-9 <= moved.due_at <= usual.due_at
+    if period_ms / 1000 <= usual.due_at / 10:
+        periods = (1000 * (moved.due_at - sent_at) - offset_ms) / period_ms
+        assert periods == pytest.approx(round(periods), abs=1e-6)
+    else:
+        assert moved.due_at == usual.due_at
+
+
+@pytest.mark.parametrize("header", ["", "380", "offset=1, period=0", "offset=-1, period=380", "offset=1, period=1e999"])
+def test_a_beat_that_makes_no_sense_is_ignored(header):
+    assert Beat.parse(header, 0.0) is None

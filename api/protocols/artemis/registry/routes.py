@@ -27,6 +27,7 @@ from artemis.api.protocols.dialects import Dialect, ResponseKind
 from artemis.api.protocols.dialects.bodies import WriteBody
 from artemis.api.protocols.dialects.parsing import DialectRequest, parse_write
 from artemis.api.service import crashes
+from artemis.api.service.pacing import BEAT_MS
 from artemis.api.service.registration.input_warnings import (
     WARNINGS_MAX,
     InputWarning,
@@ -102,14 +103,19 @@ class RegistryRoutes:
         if RENEWALS in request.raw_headers:
             times = RenewalTimes(self._deps.layer.catalog, items)
             result = await self._registration.renew(call, items, policy, expected_revision)
-            return self._respond("heartbeat", request.dialect, body, result, times.headers(result.failures))
-
-        result = await self._registration.renew(call, items, policy, expected_revision)
-        response = self._respond("heartbeat", request.dialect, body, result)
-        # Attach the renewed leases, so that ``http/repeats.py`` can serve an identical later heartbeat without this
-        # handler, by renewing them and reusing this response.
-        response.renewed = result.leases
+            response = self._respond("heartbeat", request.dialect, body, result, times.headers(result.failures))
+        else:
+            result = await self._registration.renew(call, items, policy, expected_revision)
+            response = self._respond("heartbeat", request.dialect, body, result)
+            # Attach the renewed leases, so that ``http/repeats.py`` can serve an identical later heartbeat without this
+            # handler, by renewing them and reusing this response.
+            response.renewed = result.leases
+        response.beat_header = self._beat_header
         return response
+
+    def _beat_header(self, age_s: float) -> bytes:
+        offset_ms = self._registration.renewals.pacer.announce(age_s)
+        return b"x-artemis-beat: offset=%d, period=%d\r\n" % (offset_ms, BEAT_MS)
 
     def _policy(self, dialect: Dialect) -> WritePolicy:
         return self._rust_policy if dialect.strict else self._java_policy

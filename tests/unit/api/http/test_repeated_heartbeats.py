@@ -12,7 +12,7 @@ from artemis.api.config.settings import AccessSettings
 from artemis.api.load.queue import ITEMS_PER_STEP, ITERATION_S, Account
 from artemis.api.service.access.authenticator import digest_of
 from artemis.api.service.identity.jwks import parse_jwks
-from artemis.api.service.pacing import PATIENCE_S_MAX
+from artemis.api.service.pacing import BEAT_MS, GROUP_INTERVAL_MS, LEAD_MS, PATIENCE_S_MAX
 from artemis.auth.issuers import Issuer, PutIssuer
 from artemis.auth.tokens import ExtendedToken, PutExtendedToken, PutToken, Token
 from artemis.model import key_of
@@ -30,6 +30,7 @@ def responses(connection):
 @virtual
 async def test_repeats_share_one_command_and_need_no_handler():
     server, names = Server(), [f"i{number}" for number in range(2 * ITEMS_PER_STEP + 5)]
+    server.now_ms -= server.now_ms % BEAT_MS  # the next beat is a whole period away
     connections = await asyncio.gather(*(server.connect(heartbeat(name), name) for name in names))
     await server.begin_period()
     cycles = [connection.cycle for connection in connections]
@@ -41,6 +42,37 @@ async def test_repeats_share_one_command_and_need_no_handler():
     assert [responses(connection) for connection in connections] == [1] * len(names)
     assert [len(command.lease_ids) for command in server.node.proposed] == [len(names)]
     assert [connection.cycle for connection in connections] == cycles
+    await server.close()
+
+
+@pytest.mark.parametrize("can_wait", [True, False])
+@virtual
+async def test_a_large_batch_gets_its_responses_in_groups_unless_that_exceeds_their_patience(can_wait):
+    server, names = Server(), [f"i{number}" for number in range(3 * ITEMS_PER_STEP)]
+    ttl_ms = 20_000 if can_wait else 1_000 * IDLE_S + 1_000
+    connections = await asyncio.gather(*(server.connect(heartbeat(name), name, ttl_ms=int(ttl_ms)) for name in names))
+    await asyncio.sleep(IDLE_S)
+    for name, connection in zip(names, connections, strict=True):
+        connection.data_received(heartbeat(name))
+    await asyncio.sleep(0.001)
+    groups = []
+    for _ in range(3):
+        groups.append(sum(map(responses, connections)) / ITEMS_PER_STEP)
+        await asyncio.sleep(GROUP_INTERVAL_MS / 1000)
+    assert groups == ([1, 2, 3] if can_wait else [3, 3, 3])
+    await server.close()
+
+
+@pytest.mark.parametrize("headers", [b"", b"x-artemis-renewals: true\r\n"], ids=["plan", "handler"])
+@virtual
+async def test_a_response_tells_how_long_after_its_request_to_arrive_for_the_beat(headers):
+    server, request = Server(), heartbeat("a", headers=headers)
+    connection = await server.connect(request, "a")
+    for _ in range(3):
+        server.now_ms += 7_001
+        response = await server.send(connection, request, IDLE_S)
+        offset_ms = int(re.search(rb"\r\nx-artemis-beat: offset=(\d+), period=%d\r\n" % BEAT_MS, response)[1])
+        assert (server.now_ms + offset_ms + LEAD_MS) % BEAT_MS == 0
     await server.close()
 
 

@@ -5,13 +5,15 @@ import random
 from collections import Counter
 from contextlib import suppress
 from itertools import cycle
+from math import ceil
 
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from artemis.api.load.queue import ITEMS_PER_STEP
 from artemis.api.service.context import Deadline
-from artemis.api.service.pacing import ARRIVALS_PER_MS, BEAT_MS, LEAD_MS, LINGER_S, PATIENCE_S_MAX
+from artemis.api.service.pacing import BEAT_MS, GROUP_INTERVAL_MS, LEAD_MS, LINGER_S, PATIENCE_S_MAX
 from artemis.api.service.registration.renewals import RenewalBatcher
 from artemis.catalog.commands import Register, Registration
 from artemis.model import key_of
@@ -186,4 +188,4 @@ def test_the_clients_of_one_beat_are_told_to_arrive_one_after_the_other_and_in_t
     fleet = Fleet()
     arrivals = run(story())
     assert max(arrivals) == BEAT_MS - LEAD_MS
-    assert len(arrivals) == min(clients // ARRIVALS_PER_MS + 1, BEAT_MS - LEAD_MS)
+    assert len(arrivals) == min(ceil(clients / ITEMS_PER_STEP), (BEAT_MS - LEAD_MS) // GROUP_INTERVAL_MS)
