@@ -1,6 +1,7 @@
 """Repeats the tests of the routes that have a fast path with that path off, mostly as repetitions.
 
 The tests of reads also run with plans: each is sent twice on one connection, and the test gets the second response.
+That connection is plain in one variant, and has TLS in another.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from artemis.api.http.application import Application
-from tests.support.plan_comparison import send_twice
+from tests.support.plan_comparison import Connection, SecureConnection, send_twice
 
 REPEATED = (
     "test_golden.py::test_the_answer_is_the_one_in_the_file",
@@ -74,6 +75,7 @@ def pytest_generate_tests(metafunc):
     for variant, patterns, in_make_test in (
         ("router", REPEATED, REPEATED_IN_MAKE_TEST),
         ("plans", WITH_PLANS, WITH_PLANS_IN_MAKE_TEST),
+        ("plans-tls", WITH_PLANS, ()),
     ):
         if any(fnmatch(f"{file}::{metafunc.definition.name}", pattern) for pattern in patterns):
             variants.append(pytest.param(variant, marks=() if file in in_make_test else pytest.mark.repetition))
@@ -93,9 +95,11 @@ def fast_path(request):
         original(self, routes, probes, replace(settings, fast_path=False), **others)
 
     async def with_plans(self, sent):
-        return await send_twice(self, sent) or await send_once(self, sent)
+        return await send_twice(self, sent, Connection if variant == "plans" else SecureConnection) or await send_once(
+            self, sent
+        )
 
-    if variant == "plans":
+    if variant in ("plans", "plans-tls"):
         request.getfixturevalue("monkeypatch").setattr(httpx.ASGITransport, "handle_async_request", with_plans)
     if not is_on:
         request.getfixturevalue("monkeypatch").setattr(Application, "__init__", without_fast_path)

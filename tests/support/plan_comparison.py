@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import re
+import ssl
+from contextlib import suppress
+from functools import cache
 
 import httpx
+import trustme
 from uvicorn.server import ServerState
 
 from artemis.api.http.repeats import RepeatedRead
 from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.lifecycle import uvicorn_config
+from artemis.consensus.tls.connection import TlsConnection
 from tests.support.cache_comparison import StaleResponse, headers_of
+from tests.support.client_tls import server_side
 from tests.support.transports import PEER, ToldTransport
 
 
@@ -24,8 +30,11 @@ class Connection(HttpProtocol):
 
     def __init__(self, config, peer=PEER):
         super().__init__(config=config, server_state=ServerState(), app_state={})
-        self.connection_made(ToldTransport(peer))
         self._responded = asyncio.Event()
+        self._open(ToldTransport(peer))
+
+    def _open(self, tcp):
+        self.connection_made(tcp)
 
     def on_response_complete(self):
         super().on_response_complete()
@@ -40,6 +49,46 @@ class Connection(HttpProtocol):
 
     def has_read_plan(self, request):
         return isinstance(self._plans.by_request.get(request), RepeatedRead)
+
+
+@cache
+def _tls_contexts():
+    authority, client = trustme.CA(), ssl.create_default_context()
+    client.check_hostname = False
+    authority.configure_trust(client)
+    return server_side(authority), client
+
+
+class SecureConnection(Connection):
+    """The same behind the node's TLS layer."""
+
+    def _open(self, tcp):
+        server, client = _tls_contexts()
+        self._tcp = tcp
+        self._tls = TlsConnection(server, self, print)
+        self._tls.connection_made(tcp)
+        self._to_client, self._to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._client = client.wrap_bio(self._to_client, self._to_server)
+        for _ in range(2):
+            with suppress(ssl.SSLWantReadError):
+                self._client.do_handshake()
+            self._tls.data_received(self._to_server.read())
+            self._to_client.write(tcp.written)
+            tcp.written = b""
+
+    async def send(self, request):
+        self._responded.clear()
+        self._client.write(request)
+        self._tls.data_received(self._to_server.read())
+        await self._responded.wait()
+        while self._tls.get_write_buffer_size():  # a large response is encrypted in steps
+            await asyncio.sleep(0)
+        self._to_client.write(self._tcp.written)
+        self._tcp.written = response = b""
+        with suppress(ssl.SSLWantReadError):
+            while piece := self._client.read(1 << 20):
+                response += piece
+        return response
 
 
 def encode(method, target, headers, body):
@@ -89,14 +138,14 @@ class PlanComparison:
 _PLANNED_READS = re.compile(r"/(discovery/(lookup|service|prometheus|traefik)(\.json)?$|keys/get$|v1/|eureka/)")
 
 
-async def send_twice(transport: httpx.ASGITransport, request: httpx.Request) -> httpx.Response | None:
+async def send_twice(transport: httpx.ASGITransport, request: httpx.Request, connection_type) -> httpx.Response | None:
     """Send a read, and again if it has got a plan. Returns the last response, or None for other requests."""
     is_read = request.method == "GET" or (request.method == "POST" and "/discovery/" in request.url.path)
     waits = "index" in request.url.params or "hash" in request.url.params
     if not is_read or waits or "transfer-encoding" in request.headers or not _PLANNED_READS.search(request.url.path):
         return None
     sent = encode(request.method.encode(), request.url.raw_path, request.headers.raw, await request.aread())
-    connection = Connection(config_of(transport.app), transport.client)
+    connection = connection_type(config_of(transport.app), transport.client)
     try:
         response = await connection.send(sent)
         if connection.has_read_plan(sent):
