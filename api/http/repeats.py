@@ -223,16 +223,20 @@ class Repeater:
 
         ``principal``: the caller as it was identified before the handler ran.
         """
-        is_heartbeat = route.operation.kind == "renewal"
-        if response.basis is None and not is_heartbeat:
-            return
         plans: ConnectionPlans | None = request.scope.get(PLANS)
-        if plans is None or not plans.request or request.summary.is_from_browser:  # browsers need the CORS middleware
+        if plans is None:
+            return
+        if response.stream is not None:
+            plans.clear()  # a watch keeps the connection for good, so the lookups before it do not come again
+        if response.basis is None and route.operation.kind != "renewal":
+            return
+        if not plans.request or request.summary.is_from_browser:  # browsers need the CORS middleware
             return
         self._loop = request.scope[CONNECTION].loop
         size = _size_of(request, plans.request)
         plan: Plan
         if response.renewed is not None and not response.raw_headers:
+            self._drop_former_heartbeats(plans, response.renewed)
             plan = RepeatedHeartbeat(self, route, request, response, response.renewed)
             request.detach()
         elif response.basis is not None and self._may_plan_read(route, response, response.basis, principal):
@@ -245,13 +249,22 @@ class Repeater:
             return
         plans.put(plan, size)
 
+    def _drop_former_heartbeats(self, plans: ConnectionPlans, leases: RenewedLeases) -> None:
+        """Drop the plans that a heartbeat for ``leases`` replaces. Otherwise each change would leave one."""
+        exists = self._node.registry.with_lease_id
+        for plan in list(plans.by_request.values()):
+            if isinstance(plan, RepeatedHeartbeat):
+                ids = plan.leases.ids
+                if ids == leases.ids or not all(map(exists, ids)):
+                    plans.discard(plan.request)
+
     def _may_plan_read(
         self, route: ApiRoute, response: ApiResponse, basis: ReadBasis, principal: Principal | None
     ) -> bool:
         """Whether a response to a read stays right for as long as its basis and the access policy are unchanged."""
         if route.operation.is_audited or route.operation.rate_limit is not None:
             return False  # no frequent read has either rule, so only the dispatcher applies them to reads
-        if response.stream is not None or response.rest:
+        if response.rest:
             return False
         if basis.content is None and len(response.body) > BODY_BYTES_MAX:
             return False

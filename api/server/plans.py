@@ -113,7 +113,7 @@ class ConnectionPlans:
         if (plan := self.by_request.pop(request, None)) is not None:
             self._resize(self._size - plan.size)
 
-    def close(self) -> None:
+    def clear(self) -> None:
         """Drop all plans, which refer back to this object. A handler that is still running cannot add one."""
         self.begin(b"")
         self.by_request.clear()

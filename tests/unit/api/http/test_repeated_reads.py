@@ -207,6 +207,25 @@ async def test_ever_new_requests_take_bounded_memory_and_leave_other_connections
     assert server.config.plan_memory.used == 0
 
 
+@virtual
+async def test_a_connection_keeps_no_plans_that_it_will_not_need_again():
+    server = Server()
+    connection = await server.connect(heartbeat("a"), "a", "b")
+    await server.send(connection, heartbeat("b"), IDLE_S)
+    for port in range(1, 4):
+        if port == 2:
+            await server.commit(register(instance("orders", "a"), ttl_ms=30_000))
+        await server.send(connection, heartbeat("a", port=port), IDLE_S)
+    await server.send(connection, LOOKUP)
+    assert list(connection._plans.by_request) == [heartbeat("b"), heartbeat("a", port=3), LOOKUP]
+    await server.send(
+        connection, get(f"/api/watch?since={server.node.registry.revision}&wait=1", b"x-artemis-stream: 10000\r\n")
+    )
+    assert connection._connection.is_streaming
+    assert not connection._plans.by_request
+    await server.close()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "target", ["/v1/kv/key?x=", "/v1/health/service/orders?tag=", "/eureka/apps?x=", "/api/keys/get?key="]
@@ -223,7 +242,7 @@ async def test_the_estimate_covers_the_memory_of_plans(target):
         assert len(connection._plans.by_request) > 50
         estimate = sum(plan.size for plan in connection._plans.by_request.values())
         before, _ = tracemalloc.get_traced_memory()
-        connection._plans.close()
+        connection._plans.clear()
         after, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
