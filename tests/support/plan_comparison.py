@@ -81,7 +81,7 @@ class SecureConnection(Connection):
         self._client.write(request)
         self._tls.data_received(self._to_server.read())
         await self._responded.wait()
-        while self._tls.get_write_buffer_size():  # a large response is encrypted in steps
+        while self._tls.get_write_buffer_size():  # noqa: ASYNC110 - a large response is encrypted in steps
             await asyncio.sleep(0)
         self._to_client.write(self._tcp.written)
         self._tcp.written = response = b""
