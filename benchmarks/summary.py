@@ -5,6 +5,7 @@ Both are drawn from the results that ``--write`` has stored in ``benchmarks/meas
 
 from __future__ import annotations
 
+import re
 import statistics
 import textwrap
 from collections.abc import Iterator, Sequence
@@ -83,7 +84,11 @@ def load(directory: Path) -> Summary:
     eureka = _stored(directory, eureka_api.NAME, eureka_api.EurekaReport)
     saturated = _stored(directory, peers.NAME, peers.Comparison)
     fleets = _stored(directory, fleet.NAME, fleet.FleetReport)
-    hardware, *others = sorted({hardware_of(each.about) for each in (consul, eureka, saturated, fleets)})
+    # Each result has its peer from the same run, so another build of the kernel does not make it incomparable.
+    machines = [
+        re.sub(r"(Linux \d+\.\d+)[^,]*", r"\1", hardware_of(each.about)) for each in (consul, eureka, saturated, fleets)
+    ]
+    hardware, *others = sorted(set(machines))
     if others:
         raise BenchmarkError(f"the results are from different machines: {'; '.join([hardware, *others])}")
     return Summary(hardware, [*_consul(consul), _eureka(eureka), *_etcd(saturated), _fleet(fleets)])
