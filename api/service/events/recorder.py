@@ -2,7 +2,8 @@
 
 Applying an entry only queues its observations. Once a second, a *round* checks the disk, converts the queue, and has a
 thread write it. A write costs about as much for one event as for a hundred, so rounds skip it for a while if changes
-keep coming. A crash loses nothing by that, because the member replays its log from the last snapshot.
+keep coming. A crash loses nothing by that, because the member replays its log from the last snapshot. If a snapshot
+from the leader then replaces the state, what is queued by then is still written.
 
 A full queue, a failing disk, a damaged file or a bug in the conversion ends the ``Session``. The next one imports what
 the state has, and records a gap. None of them reaches the registry.
@@ -22,7 +23,7 @@ from artemis.api.load.grid import periodic_delay
 from artemis.api.service.clock import WallClock
 from artemis.api.service.events.errors import StoreBlocked, StoreDamaged, StoreUnusable
 from artemis.api.service.events.leaders import LeaderWatch
-from artemis.api.service.events.session import Session
+from artemis.api.service.events.session import Batch, Session
 from artemis.api.service.events.store import READ_TIMEOUT_S, Store
 from artemis.api.service.events.threads import Threads
 from artemis.api.service.events.writer import Writer
@@ -90,6 +91,8 @@ class Recorder:
         self._state: State = Recording()
         self._last_gap: _LastGap | None = None
         self._session: Session | None = None
+        self._unwritten: tuple[Session, Batch] | None = None
+        """What a session had queued when a snapshot ended it."""
         self._writer: Writer | None = None
         """None while the database is not open."""
         self._skipped_index: int | None = None
@@ -157,7 +160,11 @@ class Recorder:
 
     def _collect(self, session: Session) -> None:
         if session.registry is not self._node.registry:  # a snapshot has replaced it
+            batch = session.take_batch()
             self._begin_session()
+            if self._unwritten is None and isinstance(self._state, Recording):
+                session.registry = self._node.registry  # the former one is being freed
+                self._unwritten = session, batch
             return
         session.collect()
         state = self._state
@@ -208,7 +215,7 @@ class Recorder:
                 logger.warning("the history pauses, because %s", exc)
             self._state = Paused(str(exc))
         except asyncio.CancelledError:
-            self._writer = None  # a part of its batch is lost
+            self._writer = self._unwritten = None  # a part of its batch is lost
             self._end_session()
             raise
         except Exception as exc:  # noqa: BLE001
@@ -227,6 +234,9 @@ class Recorder:
             self._write_by = time.monotonic() + WRITE_DELAY_S_MAX
             self._queued_before = 0
             writer = await self._open(store)
+            if (unwritten := self._unwritten) is not None:
+                self._unwritten = None
+                await writer.write_last(*unwritten)
             await writer.write(self._session, self._leaders)
             if self._writer is writer:  # nothing has failed meanwhile
                 self._state = Recording()
@@ -255,7 +265,7 @@ class Recorder:
             # A restored member has data before it has an id. A new session would begin with a gap.
             self._writer.progress.cluster_id = cluster_id
         if self._writer is not None and self._writer.progress.cluster_id != cluster_id:
-            self._writer = None
+            self._writer = self._unwritten = None
             self._begin_session()
         if self._writer is None:
             progress, deleted_tokens = await thread.call(partial(store.open, cluster_id))
@@ -274,7 +284,7 @@ class Recorder:
         # A new file replaces a damaged one at once, unless that has just been tried.
         is_replaced = is_damage and not (isinstance(state, Failed) and state.is_damage)
         self._state = Failed(cause, 0.0 if is_replaced else time.monotonic() + RETRY_S, is_damage)
-        self._writer = None
+        self._writer = self._unwritten = None
         self._end_session()
         self._note_gap(cause)
 

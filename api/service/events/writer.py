@@ -80,6 +80,17 @@ class Writer:
             self.progress.leader = event
         await self._save()
 
+    async def write_last(self, session: Session, batch: Batch) -> None:
+        """Write the last batch of an ended session, if it continues the database. Otherwise it is part of a gap."""
+        if session.retained is not None:  # nothing of this session has been written yet
+            start, mark = session.start, self.progress.mark
+            if mark is None or not _continues(start, mark):
+                return
+            self._outages = await self._thread.call(self._store.outage_progress)
+            if start.revision > self._outages_revision:
+                return
+        await self._record(session, batch)
+
     async def _import(self, session: Session, retained: Retained) -> None:
         """Import what the state had at the start of a session, and the database lacks."""
         progress, start, now_ms = self.progress, session.start, self._clock.now_ms()
@@ -87,7 +98,7 @@ class Writer:
             progress.mark, progress.started_ms = Mark(tokens_digest=Tokens().digest), now_ms
             self._is_gap_open = True
         mark = progress.mark
-        if start.index <= mark.index or start.has_same_events(mark):
+        if _continues(start, mark):
             return
         registry = session.registry
         ended = await self._thread.call(partial(self._store.other_leases, registry.lease_ids()))
@@ -204,6 +215,11 @@ class Writer:
         while self._backlog:
             await self._thread.call(self._backlog[0])
             self._backlog.popleft()
+
+
+def _continues(start: Mark, recorded: Mark) -> bool:
+    """Whether no event is missing between the database and a session that begins at ``start``."""
+    return start.index <= recorded.index or start.has_same_events(recorded)
 
 
 def _transactions(rows: list[Sized], allowance: Allowance) -> Iterator[list[Sized]]:

@@ -11,7 +11,7 @@ from artemis.api.service.events.model import Flag
 from artemis.part import StateLimits
 from tests.support.history_writes import names, register
 from tests.support.linked_node import at
-from tests.support.loopback import LoopbackCluster
+from tests.support.loopback import LoopbackCluster, LoopbackNode
 from tests.support.recorded import RecordingMember
 
 pytestmark = pytest.mark.anyio
@@ -98,3 +98,24 @@ async def test_a_crash_one_round_after_a_snapshot_leaves_no_gap(member, is_finis
         member.start()
     page = await member.page("orders")
     assert (page.gaps, len(await names(member, "orders"))) == ([], member.node.registry.revision)
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+async def test_a_snapshot_from_the_leader_leaves_a_gap_only_for_the_entries_that_it_skips(member, crashes):
+    for _ in range(5):
+        change(member)
+        assert not await one_second(member)
+    if crashes:
+        member.start()
+    applied_ms, applied = member.now_ms(), member.node.registry.revision
+
+    own, member.node = member.node, LoopbackNode(member.cluster, "n2", LIMITS)
+    member.node.catch_up()
+    for _ in range(3):
+        change(member)
+    leader, member.node = member.node, own
+    member.install_snapshot(leader.registry)
+
+    page = await member.page("orders")
+    assert [gap.since_ms for gap in page.gaps] == [applied_ms]
+    assert [row.event.serving for row in page.rows[-applied:]] == [1] * applied
