@@ -33,7 +33,7 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, ReadBasis, ResponseHeaders, header_lines
 from artemis.api.http.routing import ApiRoute
-from artemis.api.load.queue import ITEMS_PER_STEP, Account
+from artemis.api.load.queue import ITEMS_PER_STEP, OVERDUE_S, Account
 from artemis.api.server.extensions import CONNECTION, PLANS
 from artemis.api.server.plans import REPEAT_IDLE_S_MIN, ConnectionPlans, Plan, WaitingConnection
 from artemis.api.service.access.guard import DENIALS
@@ -113,6 +113,10 @@ class RepeatedHeartbeat(Plan):
 
     def start(self, connection: WaitingConnection, now: float, idle_s: float) -> bool:
         if idle_s < REPEAT_IDLE_S_MIN:
+            return False
+        # Eureka's clients wait for long, and are never shed. Their backlog would delay each commit until sessions and
+        # other clients with short timeouts fail, so the work queue has to hold them back.
+        if self.is_renewable is not None and self._repeater.backlog_s(now) > OVERDUE_S:
             return False
         self.connection = connection
         self.arrived_at = now
@@ -414,8 +418,11 @@ class Repeater:
         """Whether to shed a heartbeat, because the backlog is so long that otherwise all heartbeats would time out."""
         if heartbeat.deadline.extension_ms_max or len(self.unanswered) <= self._account.queue.clients_max:
             return False  # a client that names no timeout may wait for much longer
-        backlog_s = heartbeat.arrived_at - next(iter(self.unanswered)).arrived_at
-        return 1000 * backlog_s > heartbeat.deadline.timeout_ms * 3 / 4
+        return 1000 * self.backlog_s(heartbeat.arrived_at) > heartbeat.deadline.timeout_ms * 3 / 4
+
+    def backlog_s(self, now: float) -> float:
+        """For how long the oldest heartbeat without a response has waited."""
+        return now - next(iter(self.unanswered)).arrived_at if self.unanswered else 0.0
 
     def _join(self) -> None:
         """Add the waiting heartbeats to the proposal that the pacer is about to make."""

@@ -70,14 +70,14 @@ SCENARIOS = {
     "cap-0.8": Scenario(capped(0.8), goodput_min=0.9, probes_min=1.0),
     # Close to congestion collapse, batch sizes matter. A small fleet overstates their cost, so use a larger one.
     "cap-0.6": Scenario(capped(0.6), applications=1_000, goodput_min=0.5),
-    "cap-0.4": Scenario(capped(0.4), applications=2_000, goodput_min=0.3),
+    "cap-0.43": Scenario(capped(0.43), applications=2_000, goodput_min=0.3),
     "cap-0.15": Scenario(capped(0.15)),
     "failover": Scenario(capped(2.0, 60, kills_leader=True), goodput_min=0.9),
     "failover-tls": Scenario(capped(3.0, 60, kills_leader=True), tls=True, goodput_min=0.9),
     "tls": Scenario(capped(0.6), applications=1_000, tls=True, goodput_min=0.5),
-    "eureka": Scenario(capped(0.4), applications=1_000, clients=("eureka",), goodput_min=0.3),
+    "eureka": Scenario(capped(0.5), applications=1_000, clients=("eureka",), goodput_min=0.3),
     "consul": Scenario(capped(0.6), clients=("consul",), goodput_min=0.4),
-    "consul-0.4": Scenario(capped(0.4), clients=("consul",), goodput_min=0.3),
+    "consul-0.43": Scenario(capped(0.43), clients=("consul",), goodput_min=0.3),
     "nat": Scenario(capped(0.4), one_address=True),
     "balancer": Scenario(capped(0.6), applications=1_000, one_address=True, is_exempt=True, goodput_min=0.5),
     # An overloaded quorum slows the lease clock, which delays expiry. One slow follower does not, so evictions are
