@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from dataclasses import dataclass
 
 import orjson
@@ -122,7 +123,8 @@ class Server:
                 await asyncio.sleep(0)
         for _ in range(TURNS):
             await asyncio.sleep(0)
-        found = transport.written, transport.closing
+        # The announced beat depends on how long the request took.
+        found = re.sub(rb"offset=\d+", b"offset=", transport.written), transport.closing
         protocol.connection_lost(None)
         return found
 
