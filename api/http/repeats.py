@@ -50,9 +50,9 @@ from artemis.outcomes import Renewed
 BODY_BYTES_MAX: Final = 64 * 1024
 """A longer body is left to the handler, which sends it without a copy, and accounts for it while it is unread."""
 BARRIER_MS: Final = 200
-"""How long repeated reads wait for their barrier. Then their handlers take over, with the requests' own timeouts."""
+"""How long repeated reads wait for their barrier. Then their handlers take over, for the rest of their timeouts."""
 TIMEOUT_MS_MIN: Final = 5 * BARRIER_MS
-"""A linearizable read with a shorter timeout gets no shortcut, because ``BARRIER_MS`` may add to its timeout."""
+"""A linearizable read with a shorter timeout gets no shortcut, because ``BARRIER_MS`` would take too much of it."""
 COLLECTING_ITERATIONS_MAX: Final = 4
 """For how many event-loop iterations a barrier may wait for further reads."""
 BARRIER_PAUSE_S: Final = 2.0
@@ -339,6 +339,7 @@ class Repeater:
         except ArtemisError:
             self._barriers_paused_until = self._loop.time() + BARRIER_PAUSE_S
             for read, connection in reads:
+                read.original.scope[PLANS].waited_ms = int(1000 * (self._loop.time() - read.arrived_at))
                 connection.accounts[read.kind].run_or_queue(connection.serve_repeat)
             return
         for read, connection in reads:

@@ -70,7 +70,7 @@ class PlanMemory:
 class ConnectionPlans:
     """The plans of one connection, and what the application needs to know about its latest request."""
 
-    __slots__ = ("_memory", "_size", "by_request", "head", "idle_s", "is_counted", "is_first", "request")
+    __slots__ = ("_memory", "_size", "by_request", "head", "idle_s", "is_counted", "is_first", "request", "waited_ms")
 
     def __init__(self, memory: PlanMemory) -> None:
         self._memory = memory
@@ -86,6 +86,8 @@ class ConnectionPlans:
         """How long the connection was idle before it."""
         self.is_counted = False
         """The rate limit has counted this repeat, and must not count it again when it falls back to the handler."""
+        self.waited_ms = 0
+        """How long this repeat has waited for a barrier in vain, which counts against the timeout of its handler."""
 
     def begin(self, request: bytes, head: ParsedHead | None = None, *, is_first: bool = False) -> None:
         """Record that another request is going to its handler."""

@@ -64,6 +64,8 @@ class RequestWork:
     _used = _reserved = 0
     _used_before_stream: int | None = None
     _has_source = False
+    waited_ms = 0
+    """How long a read has already waited for a barrier before its handler began."""
 
     def __init__(self, connection: Connection | None, timeout_s: float | None) -> None:
         """``timeout_s``: None for a write, which must run to its end to report its outcome."""
@@ -132,6 +134,16 @@ _current: ContextVar[RequestWork | None] = ContextVar("work", default=None)
 def _current_work() -> RequestWork | None:
     work = _current.get()
     return work if work is not None and work._task is asyncio.current_task() else None
+
+
+def take_waited_ms() -> int:
+    """Return ``RequestWork.waited_ms`` of the current request, once. It counts against the read's timeout."""
+    work = _current.get()
+    if work is None or not work.waited_ms or work is not _current_work():
+        return 0
+    waited_ms = work.waited_ms
+    work.waited_ms = 0
+    return waited_ms
 
 
 async def pause() -> None:

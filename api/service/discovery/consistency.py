@@ -17,6 +17,7 @@ from artemis.api.service.access.principal import Principal
 from artemis.api.service.context import Deadline, read_barrier
 from artemis.api.service.discovery.imports import ImportStatuses
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.work import take_waited_ms
 from artemis.consensus.status import UNKNOWN_MS, ServingStatus
 from artemis.errors import Unavailable
 
@@ -99,7 +100,10 @@ class ReadConsistency:
             return await self._wait_or_fall_back(options)
         node = self._node
         if options.consistency == "linearizable":
-            await read_barrier(node, options.deadline)
+            deadline = options.deadline
+            if waited_ms := take_waited_ms():
+                deadline = Deadline(max(1, deadline.timeout_ms - waited_ms), None, deadline.extension_ms_max)
+            await read_barrier(node, deadline)
             if options.min_revision:
                 # After a barrier, a missing revision was never acknowledged by this cluster.
                 self.require_revision(options.min_revision)

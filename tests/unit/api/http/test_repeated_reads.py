@@ -14,6 +14,7 @@ from artemis.api.load.queue import ITERATION_S, WorkQueue
 from artemis.api.server import http_protocol, plans
 from artemis.api.service.access.authenticator import digest_of
 from artemis.auth.tokens import DeleteToken, PutToken, Token
+from artemis.errors import Unavailable
 from tests.support.cycles import cyclic_garbage
 from tests.support.open_connections import IDLE_S, LOOKUP, Server, get, heartbeat, virtual
 from tests.support.replica import instance, register
@@ -205,6 +206,30 @@ async def test_ever_new_requests_take_bounded_memory_and_leave_other_connections
         assert list(other._plans.by_request) == [heartbeat("a"), POLL]
     await server.close()
     assert server.config.plan_memory.used == 0
+
+
+@pytest.mark.parametrize(
+    "target",
+    ["/api/discovery/service?serviceId=orders", "/api/keys/get?key=k", "/v1/kv/k", "/v1/health/service/orders"],
+)
+@virtual
+async def test_without_a_quorum_a_repeat_gets_its_response_as_soon_as_a_new_request(target):
+    server, request = Server(consul=True), get(target)
+    repeating, new = await server.connect(request, "a"), await server.connect(heartbeat("a"))
+    assert isinstance(repeating._plans.by_request[request], repeats.RepeatedRead)
+
+    async def barrier(*, timeout_ms, extension_ms_max=0):
+        await asyncio.sleep(timeout_ms / 1000)
+        raise Unavailable("no quorum", definite=True)
+
+    with patch.object(server.node, "barrier", barrier):
+        repeating.data_received(request)
+        new.data_received(request)
+        while not new.transport.written:  # noqa: ASYNC110 - time is virtual
+            await asyncio.sleep(0.01)
+        await asyncio.sleep(0.01)
+        assert repeating.transport.written[:12] == new.transport.written[:12]
+    await server.close()
 
 
 @virtual
