@@ -16,7 +16,7 @@ from starlette.types import ASGIApp, Message, Scope
 
 from artemis.api.http.auth import authorize
 from artemis.api.http.responses import Headers
-from artemis.api.server.extensions import CONNECTION
+from artemis.api.server.extensions import CONNECTION, PLANS
 from artemis.api.service.access.guard import Guard
 from artemis.api.service.operations import LIST_TOKENS
 from artemis.api.service.work import pause
@@ -135,6 +135,7 @@ class ApiClient:
             "headers": [*self._headers, *headers],
             "extensions": {},
             CONNECTION: None,  # do not tie the call to one connection: other browsers may share the page
+            PLANS: None,  # the connection's request is the page, whose repeats must not get this call's response
         }
         await self._app(scope, receive, send)
         await pause()  # let other tasks run, since building the response may have blocked the event loop

@@ -17,6 +17,7 @@ from artemis.auth.tokens import DeleteToken, PutToken, Token
 from artemis.errors import Unavailable
 from tests.support.cycles import cyclic_garbage
 from tests.support.open_connections import IDLE_S, LOOKUP, Server, get, heartbeat, virtual
+from tests.support.plan_comparison import Connection
 from tests.support.replica import instance, register
 
 BEARER = b"authorization: Bearer secret\r\n"
@@ -230,6 +231,18 @@ async def test_without_a_quorum_a_repeat_gets_its_response_as_soon_as_a_new_requ
         await asyncio.sleep(0.01)
         assert repeating.transport.written[:12] == new.transport.written[:12]
     await server.close()
+
+
+def test_a_console_page_gets_no_plan_from_the_reads_that_it_makes():
+    async def story():  # in real time, because the console also works in threads
+        connection, request = Connection(Server().config), get("/ui/keys?key=k")
+        for _ in range(2):
+            response = await connection.send(request)
+            assert (response[:12], b"<html" in response) == (b"HTTP/1.1 200", True)
+        assert not connection._plans.by_request
+        connection.connection_lost(None)
+
+    asyncio.run(story())
 
 
 @virtual
