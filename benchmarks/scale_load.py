@@ -14,15 +14,7 @@ from benchmarks.systems import send_all
 from benchmarks.wrk import BenchmarkError, Workload
 from jepsen_lite.cluster import HOST, Cluster
 from jepsen_lite.http1 import Connection, Lost, NotSent
-from jepsen_lite.registry import (
-    HEARTBEAT,
-    REGISTER,
-    SERVICE,
-    Consistency,
-    instance,
-    instances_body,
-    service_body,
-)
+from jepsen_lite.registry import HEARTBEAT, REGISTER, SERVICE, Consistency, instance, instances_body, service_body
 
 BATCH = 100
 INSTANCES_PER_SERVICE = 10

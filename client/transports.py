@@ -9,12 +9,7 @@ from collections.abc import Collection
 import httpx
 
 from artemis.client.adapters.httpx_library import HttpxLibrary, library_of
-from artemis.client.adapters.service_calls import (
-    ERROR_STATUSES,
-    ServiceRouter,
-    check_client,
-    service_id_of,
-)
+from artemis.client.adapters.service_calls import ERROR_STATUSES, ServiceRouter, check_client, service_id_of
 from artemis.client.aio import AsyncArtemisClient
 from artemis.client.discovery.balancer import Strategy
 from artemis.client.runtime.blocking import run_sync

@@ -32,8 +32,8 @@ from artemis.api.mirror.backoff import Backoff
 from artemis.api.protocols.common.warning_list import WarningList
 from artemis.api.protocols.eureka.decoding import decode_instance
 from artemis.api.protocols.eureka.instances import ListedInstance, describe
-from artemis.api.service.discovery.routing import State
 from artemis.api.service.endpoints import endpoint_of
+from artemis.api.service.instance_states import State
 from artemis.api.service.native.eureka import derived_fields, native_fields, with_common_fields
 from artemis.model import Record, canonical
 

@@ -18,11 +18,10 @@ from msgspec.structs import asdict, astuple
 
 from artemis.api.bridge.adapter import DIGEST, MARKER, Adapter, Copy, Entry, Key, Listing, SourceError, valid_digest
 from artemis.api.bridge.http import BODY_BYTES_MAX, INSTANCE_BYTES_MAX, INSTANCES_MAX, Http, Response
-from artemis.api.service.discovery.routing import metadata_of
 from artemis.api.service.endpoints import address_of, endpoint_of
-from artemis.api.service.registration.renewals import COPY_PROTOCOL
+from artemis.api.service.native.java import COPY_PROTOCOL, JAVA_REGISTRY_METADATA, TTL_METADATA
+from artemis.api.service.native.metadata import metadata_of
 from artemis.api.service.text import camel
-from artemis.api.service.validation import JAVA_REGISTRY_METADATA, TTL_METADATA
 from artemis.model import Instance, NativeRegistration, canonical, is_available
 
 PREFIXES = ("/artemis/api", "/api")

@@ -8,12 +8,7 @@ from http import HTTPStatus
 from artemis.api.console import values
 from artemis.api.console.api_client import ApiClient, ConsoleError, Row
 from artemis.api.console.content import EVENT_ROWS, PageContent, build_url, command_line
-from artemis.api.console.forms import (
-    Form,
-    FormPage,
-    number_field,
-    required_field,
-)
+from artemis.api.console.forms import Form, FormPage, number_field, required_field
 from artemis.api.service.text import whole_number
 from artemis.api.service.times import parse_past_time_ms
 

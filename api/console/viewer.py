@@ -24,7 +24,8 @@ from artemis.api.server.header_cache import TOKEN_HEADERS
 from artemis.api.service.access.auth import PREFIX, Authorizer
 from artemis.api.service.access.authenticator import secrets_in
 from artemis.api.service.access.guard import DENIALS
-from artemis.api.service.access.jwts import JwtExpired, is_jwt
+from artemis.api.service.access.jwt_format import is_jwt
+from artemis.api.service.access.jwts import JwtExpired
 from artemis.api.service.access.principal import NO_PERMISSION, ClientCredentials, Principal
 
 if TYPE_CHECKING:

@@ -17,10 +17,11 @@ from msgspec.structs import asdict, replace
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.coordination.limits import check_name
-from artemis.api.service.discovery.routing import Router, RoutingTable, State
+from artemis.api.service.discovery.routing import Router, RoutingTable
 from artemis.api.service.errors import PermissionDenied
+from artemis.api.service.instance_states import State
 from artemis.api.service.native import consul, eureka
-from artemis.api.service.registration.renewals import COPY_PROTOCOL
+from artemis.api.service.native.java import COPY_PROTOCOL
 from artemis.api.service.registration.service import RegistrationService
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.inventory import InventoryQuery, InventoryService

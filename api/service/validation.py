@@ -17,7 +17,10 @@ from artemis.api.service.access.principal import Principal
 from artemis.api.service.checks.specs import CheckRules, CheckSpec
 from artemis.api.service.endpoints import PORT_MAX
 from artemis.api.service.errors import PermissionDenied
+from artemis.api.service.integers import INT32_MAX, INT32_MIN, INT64_MAX
 from artemis.api.service.json_depth import decode_json
+from artemis.api.service.native.eureka import EUREKA_FIELDS
+from artemis.api.service.native.java import JAVA_REGISTRY_METADATA, TTL_METADATA
 from artemis.api.service.placement import Placement
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.text import is_blank, shown, whole_number
@@ -27,15 +30,6 @@ from artemis.health.commands import CheckedRegistration
 from artemis.health.definitions import INSTANCE_CHECKS_MAX, CheckDefinition
 from artemis.model import Instance, NativeRegistration, canonical
 from artemis.outcomes import Conflict
-
-INT32_MIN = -(2**31)
-INT32_MAX = 2**31 - 1
-INT64_MAX = 2**63 - 1
-
-TTL_METADATA = "lease_ttl_ms"
-JAVA_REGISTRY_METADATA = "java_registry"
-EUREKA_FIELDS = "eureka.instance"
-"""Metadata key under which version 0.2.0 stored the fields that only Eureka clients know."""
 
 Expected = Annotated[int, Meta(ge=0, le=INT64_MAX)] | None
 """The revision or lease epoch on which a write is conditional. 0: the instance must not exist."""

@@ -14,12 +14,7 @@ from artemis.client.connection.connection import Connection
 from artemis.client.connection.follower import Follower
 from artemis.client.connection.streams import StreamSuspension
 from artemis.client.connection.watch import Watch
-from artemis.client.discovery.calls import (
-    SERVICES_PARAMETER,
-    WATCHED_CHARACTERS_MAX,
-    ServiceCalls,
-    watched_characters,
-)
+from artemis.client.discovery.calls import SERVICES_PARAMETER, WATCHED_CHARACTERS_MAX, ServiceCalls, watched_characters
 from artemis.client.discovery.service_cache import CachedService, ServiceCache
 from artemis.client.discovery.streamed_watch import StreamedWatch
 from artemis.errors import InvalidInput

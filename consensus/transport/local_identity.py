@@ -11,13 +11,7 @@ from collections.abc import Iterable, Sequence
 
 from artemis.consensus.credentials import Credentials, rejection
 from artemis.consensus.members import PeerSet
-from artemis.consensus.transport.handshake import (
-    GROWN,
-    NAME_BYTES_MAX,
-    SECRET_BYTES_MIN,
-    RefusalReason,
-    pack_name,
-)
+from artemis.consensus.transport.handshake import GROWN, NAME_BYTES_MAX, SECRET_BYTES_MIN, RefusalReason, pack_name
 from artemis.errors import InvalidInput
 
 RETIRING_MAX = 4

@@ -7,8 +7,9 @@ from operator import attrgetter
 
 import pytest
 
-from artemis.api.service.discovery.routing import RoutingTable, State
+from artemis.api.service.discovery.routing import RoutingTable
 from artemis.api.service.events.outage_model import PROGRESS_NAME
+from artemis.api.service.instance_states import State
 from artemis.auth.scopes import ServiceScope
 from artemis.catalog.commands import Unregister
 from artemis.changes import ALL_SOURCES, InstanceChange

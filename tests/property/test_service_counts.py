@@ -7,7 +7,8 @@ from random import Random
 import pytest
 
 from artemis import snapshot
-from artemis.api.service.discovery.routing import RoutingTable, State
+from artemis.api.service.discovery.routing import RoutingTable
+from artemis.api.service.instance_states import State
 from artemis.api.service.reports import counts, service_health
 from artemis.api.service.reports.counts import ServiceCounter
 from artemis.catalog.commands import Register, Registration, Renew, Unregister

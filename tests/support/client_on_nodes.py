@@ -10,10 +10,7 @@ from msgspec.structs import replace
 
 from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
-from artemis.client import (
-    AsyncArtemisClient,
-    RetryPolicy,
-)
+from artemis.client import AsyncArtemisClient, RetryPolicy
 from artemis.client.runtime.base import Environment
 from tests.support import client_drivers
 from tests.support.loopback import LoopbackCluster

@@ -9,12 +9,7 @@ from artemis.consensus.members import Address, ChangeVerb, ConfigChange
 from artemis.consensus.settings import Limits
 from artemis.errors import ArtemisError
 from tests.simulation.harness.cluster import Cluster, Machine
-from tests.simulation.harness.directed import (
-    engine_of,
-    leader_of,
-    new_cluster,
-    settle,
-)
+from tests.simulation.harness.directed import engine_of, leader_of, new_cluster, settle
 
 
 def cluster_of(seed: str, members: int = 3, limits: Limits | None = None) -> Cluster:

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 from artemis.api.bridge.adapter import DIGEST, MARKER, Copy, Entry, Key, valid_digest
 from artemis.api.bridge.consul.originals import HealthJson
 from artemis.api.protocols.consul.primary import with_role
-from artemis.api.service.discovery.routing import metadata_of, tags_of
 from artemis.api.service.endpoints import endpoint_of
+from artemis.api.service.native.metadata import metadata_of, tags_of
 from artemis.model import Instance
 from artemis.nodes.registrations import Service, consul_id, decode
 from artemis.weights import own_weight

@@ -87,7 +87,7 @@ def apply(paths: tuple[str, ...], set_name: str | None, by: str | None, yes: boo
     from artemis.api.cli.apply.files import FileError, FileSet
     from artemis.api.cli.apply.run import Run, fail_with
     from artemis.api.service.declarative.definitions import Objects
-    from artemis.api.service.declarative.service import ApplyRequest
+    from artemis.api.service.declarative.messages import ApplyRequest
 
     if not all(paths):  # an unset shell variable must not mean the current directory
         raise click.BadParameter("must not be empty", param_hint="--file")

@@ -6,7 +6,7 @@ The command decides this, because the cluster sees only the definitions, and not
 from __future__ import annotations
 
 from artemis.api.cli.apply.files import FileSet
-from artemis.api.service.declarative.service import ApplyResult
+from artemis.api.service.declarative.messages import ApplyResult
 from artemis.api.service.text import counted
 
 PATHS_SHOWN_MAX = 10

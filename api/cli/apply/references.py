@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from artemis.api.service.declarative.definitions import Definition, Key, PermanentInstance
-from artemis.api.service.declarative.describing import key_reference, url_reference
+from artemis.api.service.declarative.references import key_reference, url_reference
 from artemis.health.definitions import INSTANCE_CHECKS_MAX
 
 Row = dict[str, Any]

@@ -9,8 +9,7 @@ from difflib import unified_diff
 
 from artemis.api.cli.apply.escaping import escape_hidden
 from artemis.api.cli.output import printable
-from artemis.api.service.declarative.describing import FieldChange
-from artemis.api.service.declarative.service import Change
+from artemis.api.service.declarative.messages import Change, FieldChange
 
 _MARKS = {"create": "+", "update": "~", "adopt": "=", "delete": "-"}
 _DONE = {"create": "created", "update": "updated", "adopt": "adopted", "delete": "deleted"}

@@ -33,8 +33,8 @@ from artemis.api.cli.output import (
 )
 from artemis.api.cli.progress import DELAY_S, Progress, progress_bar
 from artemis.api.service.declarative.definitions import Definition, Objects
-from artemis.api.service.declarative.describing import HIDDEN, may_hold_secret
-from artemis.api.service.declarative.service import ApplyRequest, ApplyResult, Change
+from artemis.api.service.declarative.messages import ApplyRequest, ApplyResult, Change
+from artemis.api.service.declarative.references import HIDDEN, may_hold_secret
 from artemis.api.service.text import counted
 from artemis.errors import ArtemisError
 

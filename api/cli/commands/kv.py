@@ -12,15 +12,7 @@ import click
 from artemis.api.cli.api_client import REQUEST_ID, connect, need_leader, read, warn_of_expiry, write
 from artemis.api.cli.commands.kv_impact import plan_import
 from artemis.api.cli.commands.kv_import import read_export
-from artemis.api.cli.commands.kv_versions import (
-    KEY,
-    NOT_UNDOABLE,
-    hint_undo,
-    history,
-    purge,
-    restore,
-    undo,
-)
+from artemis.api.cli.commands.kv_versions import KEY, NOT_UNDOABLE, hint_undo, history, purge, restore, undo
 from artemis.api.cli.commands.snapshots import read_backup
 from artemis.api.cli.options import CliGroup, options
 from artemis.api.cli.output import (

@@ -10,26 +10,12 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from artemis.api.cli.api_client import (
-    REQUEST_ID,
-    need_leader,
-    read,
-    servers,
-    write,
-)
+from artemis.api.cli.api_client import REQUEST_ID, need_leader, read, servers, write
 from artemis.api.cli.commands.checks import check_fields, check_options
 from artemis.api.cli.commands.completion import instance_names, service_names
 from artemis.api.cli.commands.services import fail_not_found
 from artemis.api.cli.options import CliCommand, combine, seconds, single_option
-from artemis.api.cli.output import (
-    EXIT_FORBIDDEN,
-    EXIT_NO,
-    CommandError,
-    printable,
-    show,
-    time_of,
-    warn,
-)
+from artemis.api.cli.output import EXIT_FORBIDDEN, EXIT_NO, CommandError, printable, show, time_of, warn
 from artemis.api.cli.permissions import is_denied
 from artemis.api.cli.removals.instances import permanent_instance
 from artemis.api.cli.removals.notice import report_removals

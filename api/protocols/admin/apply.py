@@ -13,7 +13,7 @@ from artemis.api.http.responses import NOT_APPLIED, ApiResponse
 from artemis.api.protocols.common.bodies import Fields, decode_body, report
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.declarative.definitions import OBJECTS_MAX, SECTIONS
-from artemis.api.service.declarative.service import ApplyRequest
+from artemis.api.service.declarative.messages import ApplyRequest
 from artemis.ownership import ObjectRef
 
 

@@ -33,11 +33,11 @@ from artemis.api.service.events.model import (
 )
 from artemis.api.service.events.outage_model import Outage
 from artemis.api.service.history import EventFilter, Position, format_position, parse_position
+from artemis.api.service.integers import INT64_MAX
 from artemis.api.service.reports.inventory import ROWS_MAX
 from artemis.api.service.reports.outage_list import OutageQuery
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
 from artemis.api.service.text import is_blank, shown
-from artemis.api.service.validation import INT64_MAX
 from artemis.dismissals import Dismissal
 from artemis.errors import InvalidInput
 from artemis.model import canonical

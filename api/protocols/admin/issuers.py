@@ -14,8 +14,8 @@ from artemis.api.protocols.admin.tokens import Name, Text
 from artemis.api.protocols.common.bodies import parse_body, to_fields
 from artemis.api.protocols.common.responses import http_error, respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
-from artemis.api.service.access.jwts import JWT_BYTES_MAX, URL_CHARACTERS_MAX
-from artemis.api.service.identity.issuers import CA_CHARACTERS_MAX
+from artemis.api.service.access.jwt_format import JWT_BYTES_MAX, URL_CHARACTERS_MAX
+from artemis.api.service.identity.validation import CA_CHARACTERS_MAX
 from artemis.auth.issuers import Issuer, KeySource
 from artemis.errors import ArtemisError
 

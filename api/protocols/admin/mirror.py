@@ -20,8 +20,9 @@ from artemis.api.protocols.admin.reports import inventory_query
 from artemis.api.protocols.common.bodies import Fields, decode_body, report, to_fields
 from artemis.api.protocols.dialects import DataMap
 from artemis.api.protocols.dialects.parsing import DialectRequest
+from artemis.api.service.integers import INT32_MAX, INT32_MIN, INT64_MAX
 from artemis.api.service.mirror import ITEMS_MAX, Change, MirroredRecord
-from artemis.api.service.validation import INT32_MAX, INT32_MIN, INT64_MAX, Expected
+from artemis.api.service.validation import Expected
 from artemis.coordination.commands import HoldsLock
 from artemis.model import Instance, NativeRegistration
 

@@ -22,7 +22,8 @@ from artemis.api.service.access.guard import DENIALS
 from artemis.api.service.access.principal import NO_PERMISSION
 from artemis.api.service.context import CallContext
 from artemis.api.service.history import ActorInfo
-from artemis.api.service.identity.tokens import CLAIMS_MAX, TokenFields
+from artemis.api.service.identity.tokens import TokenFields
+from artemis.api.service.identity.validation import CLAIMS_MAX
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 from artemis.auth.tokens import PERMISSIONS, Token, TokenPermission
 from artemis.errors import ArtemisError

@@ -11,10 +11,7 @@ from artemis.api.http.cache import EncodedChanges, EncodedServices, ServiceEncod
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.streaming import Piece
 from artemis.api.protocols.common.lists import LineBatch, ServiceFrame, join_list, no_frame
-from artemis.api.protocols.common.selection import (
-    Selection,
-    encode_lines,
-)
+from artemis.api.protocols.common.selection import Selection, encode_lines
 from artemis.api.protocols.common.targets import SkippedInstances
 from artemis.api.service.discovery.omissions import Requirement
 from artemis.api.service.discovery.routing import Endpoint, RoutingTable, rule_of

@@ -22,16 +22,9 @@ from artemis.api.protocols.consul.primary import with_role
 from artemis.api.service.checks.text import short_reason_text
 from artemis.api.service.consul.nodes import MEMBERS_SERVICE, NodeReads, applies_within, member_entry, member_node
 from artemis.api.service.consul.presenting import describe
-from artemis.api.service.discovery.routing import RoutingTable, State
-from artemis.api.service.native.consul import (
-    CHECK_PREFIX,
-    STATUS_OF,
-    CatalogNode,
-    Check,
-    Registration,
-    Service,
-    decode,
-)
+from artemis.api.service.discovery.routing import RoutingTable
+from artemis.api.service.instance_states import State
+from artemis.api.service.native.consul import CHECK_PREFIX, STATUS_OF, CatalogNode, Check, Registration, Service, decode
 from artemis.auth.scopes import ServiceScope
 from artemis.catalog.alarms import Scope
 from artemis.model import CheckStatus, Member, Record, canonical

@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from artemis.api.service.coordination import limits
+from artemis.api.service.coordination.undoable import Undoable
 from artemis.api.service.coordination.views import (
     ClaimInfo,
     FencingToken,
@@ -22,12 +23,11 @@ from artemis.api.service.coordination.views import (
     SameSecond,
     SessionInfo,
     Time,
-    Undoable,
     UndoStep,
     VersionsSince,
 )
+from artemis.api.service.integers import INT64_MAX
 from artemis.api.service.teams.key_quotas import KeyRoom, TeamKeyRoom
-from artemis.api.service.validation import INT64_MAX
 
 Count = Annotated[int, Meta(ge=0, le=INT64_MAX, extra_json_schema={"format": "int64"})]
 Positive = Annotated[int, Meta(ge=1, le=INT64_MAX, extra_json_schema={"format": "int64"})]

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from artemis.api.protocols.common.warning_list import WarningList
 from artemis.api.service.endpoints import PORT_MAX, endpoint_of
+from artemis.api.service.integers import INT32_MAX, INT64_MAX
 from artemis.api.service.native.eureka import (
     AMAZON_CLASS,
     DATA_CENTERS,
@@ -32,7 +33,6 @@ from artemis.api.service.native.eureka import (
     status_named,
 )
 from artemis.api.service.text import is_blank, shown, whole_number
-from artemis.api.service.validation import INT32_MAX, INT64_MAX
 from artemis.model import Instance, canonical
 
 AMAZON_ID = "instance-id"

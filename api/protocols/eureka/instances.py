@@ -11,7 +11,9 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from artemis.api.protocols.common.targets import SkippedInstances
-from artemis.api.service.discovery.routing import RoutingTable, State, metadata_of
+from artemis.api.service.discovery.routing import RoutingTable
+from artemis.api.service.instance_states import State
+from artemis.api.service.integers import INT32_MAX
 from artemis.api.service.native.eureka import (
     EurekaFields,
     LeaseInfo,
@@ -21,7 +23,7 @@ from artemis.api.service.native.eureka import (
     status_of,
     stored_fields,
 )
-from artemis.api.service.validation import INT32_MAX
+from artemis.api.service.native.metadata import metadata_of
 from artemis.model import Instance, Record
 
 VIEW = "eureka"

@@ -24,9 +24,9 @@ from artemis.api.protocols.openapi import coordination, export
 from artemis.api.protocols.openapi.operations import OPERATIONS, DocumentedOperation, Example
 from artemis.api.protocols.openapi.schemas import Fault
 from artemis.api.service.events.chart import PERIODS
+from artemis.api.service.integers import INT64_MAX
 from artemis.api.service.reports.inventory import INSTANCE_COLUMNS, ROWS_MAX, SERVICE_COLUMNS, Health
 from artemis.api.service.reports.machines import MACHINE_COLUMNS
-from artemis.api.service.validation import INT64_MAX
 from artemis.model import Verdict
 
 Json = dict[str, object]

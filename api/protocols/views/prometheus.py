@@ -13,8 +13,9 @@ from urllib.parse import urlsplit
 import orjson
 
 from artemis.api.protocols.common.targets import JSON_LINE, SEPARATOR
-from artemis.api.service.discovery.routing import Endpoint, State
+from artemis.api.service.discovery.routing import Endpoint
 from artemis.api.service.endpoints import PORT_MAX, address_of
+from artemis.api.service.instance_states import State
 from artemis.api.service.text import whole_number
 from artemis.model import Member, canonical
 

@@ -21,7 +21,7 @@ from artemis.api.http.responses import ApiResponse
 from artemis.api.http.streaming import paced
 from artemis.api.protocols.common.responses import body_response
 from artemis.api.protocols.common.selection import view_options, wait_for_read
-from artemis.api.service.discovery.routing import State
+from artemis.api.service.instance_states import State
 from artemis.api.service.reports.service_health import SERVICES_MAX, HealthPage
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, LIGHT_BATCH_SIZE, MEDIUM_BATCH_SIZE
 from artemis.api.service.text import shown

@@ -18,8 +18,8 @@ from artemis.api.service.access.guard import Grant
 from artemis.api.service.bounded_cache import BoundedCache
 from artemis.api.service.discovery.feed import Behind, ChangeBatch, Subscription
 from artemis.api.service.discovery.watches import NOW, Since
+from artemis.api.service.integers import INT64_MAX
 from artemis.api.service.text import shown, whole_number
-from artemis.api.service.validation import INT64_MAX
 from artemis.changes import Change
 from artemis.model import canonical
 

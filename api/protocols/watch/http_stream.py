@@ -32,7 +32,7 @@ from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.protocols.watch.common import MESSAGE_CHANGES_MAX, BatchEncoder, WatchParams, subscribe
 from artemis.api.server.extensions import CONNECTION, ClientConnection
 from artemis.api.service.discovery.feed import GRID_SECONDS, Behind, ChangeBatch, Subscription
-from artemis.api.service.validation import INT64_MAX
+from artemis.api.service.integers import INT64_MAX
 from artemis.errors import InvalidInput, Unavailable
 
 STREAM = "x-artemis-stream"

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from artemis.api.config.settings import AccessSettings
 from artemis.api.service.access.audit import Audit
 from artemis.api.service.access.authenticator import Authenticator, digest_of
-from artemis.api.service.access.jwts import is_jwt
+from artemis.api.service.access.jwt_format import is_jwt
 from artemis.api.service.access.principal import RANKS, ClientCredentials, Principal
 from artemis.api.service.errors import PermissionDenied, Unauthenticated
 from artemis.api.service.replicated_registry import ReplicatedRegistry

@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from artemis.api.config.settings import AccessSettings
 from artemis.api.load.limits import address_of
 from artemis.api.service.access.claims import ClaimIndex, matchable_claims
+from artemis.api.service.access.jwt_format import is_jwt
 from artemis.api.service.access.jwts import (
     JwtExpired,
     JwtVerifier,
@@ -33,16 +34,9 @@ from artemis.api.service.access.jwts import (
     UnknownSigner,
     VerifiedJwt,
     claims_of,
-    is_jwt,
 )
 from artemis.api.service.access.outdated_credentials import OutdatedCredentials
-from artemis.api.service.access.principal import (
-    NO_PERMISSION,
-    RANKS,
-    ClientCredentials,
-    Policy,
-    Principal,
-)
+from artemis.api.service.access.principal import NO_PERMISSION, RANKS, ClientCredentials, Policy, Principal
 from artemis.api.service.access.unknown_keys import FETCHES_TO_CONFIRM, UnknownKeys
 from artemis.api.service.errors import Unauthenticated
 from artemis.api.service.replicated_registry import JOB_EXTENSION_MS_MAX, ReplicatedRegistry

@@ -11,18 +11,23 @@ PyJWT is imported on first use, because most clusters have no issuer and ``artem
 
 from __future__ import annotations
 
-import re
 import time
 from base64 import urlsafe_b64decode
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import lru_cache
-from typing import Any, Final
+from typing import Final
 
 import orjson
 
 from artemis.api.service.access.claims import Claims, claim_value, has_unverified_email
+from artemis.api.service.access.jwt_format import (
+    ALGORITHMS,
+    JWT_BYTES_MAX,
+    KEY_ID_CHARACTERS_MAX,
+    URL_CHARACTERS_MAX,
+    public_key,
+)
 from artemis.api.service.access.principal import Policy, Subject
 from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES, BoundedCache
 from artemis.api.service.errors import Unauthenticated
@@ -30,11 +35,8 @@ from artemis.api.service.text import shown
 from artemis.auth.issuers import Issuer, SigningKey
 from artemis.errors import Unavailable
 
-JWT_BYTES_MAX: Final = 16 * 1024
 SUBJECT_CHARACTERS_MAX: Final = 255
 """The limit of OpenID Connect for ``sub``."""
-URL_CHARACTERS_MAX: Final = 1_024
-KEY_ID_CHARACTERS_MAX: Final = 256
 CLOCK_SKEW_MS: Final = 60_000
 """How far the clock of a provider may be ahead. There is no tolerance for ``exp``: clients renew before it."""
 VERIFIED_BYTES_MAX: Final = 64 * 1024 * 1024
@@ -47,17 +49,7 @@ FAILURES_OF_ADDRESS_MAX: Final = 100
 FAILURES_MAX: Final = 500
 """Failed signature checks per second from all addresses. Above it, each address is allowed only one failure per
 second."""
-ALGORITHMS: Final[Mapping[str, tuple[str, ...]]] = {
-    "RSA": ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512"),
-    "P-256": ("ES256",),
-    "P-384": ("ES384",),
-    "P-521": ("ES512",),
-    "Ed25519": ("EdDSA",),
-    "Ed448": ("EdDSA",),
-}
-"""The accepted algorithms, by key type or curve. All are asymmetric."""
 
-_SHAPE: Final = re.compile(rb"e[\w=-]+\.[\w=-]*\.[\w=-]*")
 _MALFORMED: Final = "the JWT is malformed"
 
 Trust = tuple[tuple[str, tuple[str, ...], str], ...]
@@ -114,25 +106,9 @@ class VerifiedJwt:
     """The ``Authenticator.version`` at which ``trust`` and ``policies`` were last found."""
 
 
-def is_jwt(secret: bytes) -> bool:
-    """Whether ``secret`` has the form of a JWT. The secret of a token has no dots."""
-    return _SHAPE.fullmatch(secret) is not None
-
-
 def claims_of(text: bytes) -> Claims:
     """The claims of a JWT, without verifying it. Raises ``Unauthenticated``."""
     return _decode_segment(text, 1)
-
-
-@lru_cache(maxsize=1024)
-def public_key(key: SigningKey) -> Any:
-    """The key as PyJWT takes it. Raises ``ValueError`` if its parameters are invalid."""
-    import jwt
-
-    try:
-        return jwt.PyJWK.from_json(key.jwk, key.algorithms[0]).key
-    except jwt.PyJWTError as exc:
-        raise ValueError("invalid parameters") from exc
 
 
 class JwtVerifier:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from uuid import NAMESPACE_DNS, uuid5
 
-from artemis.api.service.discovery.routing import EMPTY_TABLE, State
+from artemis.api.service.discovery.routing import EMPTY_TABLE
+from artemis.api.service.instance_states import State
 from artemis.model import Record, is_available
 from artemis.nodes.registrations import CHECK_PREFIX, CatalogNode, Check, Registration, Service, consul_id
 

@@ -13,7 +13,8 @@ from artemis.api.service.coordination.key_history import revision_at
 from artemis.api.service.coordination.key_versions import REASONS, KeyVersionService
 from artemis.api.service.coordination.keys import KeyService, audit_fields
 from artemis.api.service.coordination.restore_context import reverted_writers, same_second
-from artemis.api.service.coordination.views import RevertedWriter, SameSecond, Undoable, UndoStep, undoable
+from artemis.api.service.coordination.undoable import Undoable, undoable
+from artemis.api.service.coordination.views import RevertedWriter, SameSecond, UndoStep
 from artemis.api.service.errors import NotRetained, PermissionDenied, UndoConflict
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, slices

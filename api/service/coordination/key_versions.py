@@ -13,7 +13,8 @@ from artemis.api.service.access.principal import Principal
 from artemis.api.service.context import CallContext
 from artemis.api.service.coordination import limits
 from artemis.api.service.coordination.keys import KeyService
-from artemis.api.service.coordination.views import KeyInfo, PurgedValue, Undoable, undoable
+from artemis.api.service.coordination.undoable import Undoable, undoable
+from artemis.api.service.coordination.views import KeyInfo, PurgedValue
 from artemis.api.service.errors import NotRetained
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import Slicer, slices

@@ -14,7 +14,8 @@ from artemis.api.service.context import CallContext
 from artemis.api.service.coordination import limits
 from artemis.api.service.coordination.key_history import KeyHistoryPage, read_history
 from artemis.api.service.coordination.sessions import SessionService
-from artemis.api.service.coordination.views import KeyChange, KeyInfo, Undoable, undoable
+from artemis.api.service.coordination.undoable import Undoable, undoable
+from artemis.api.service.coordination.views import KeyChange, KeyInfo
 from artemis.api.service.coordination.wakeups import Topic, Wait, Wakeups
 from artemis.api.service.discovery.watches import Since, WatchService
 from artemis.api.service.errors import PermissionDenied, WatchCompacted

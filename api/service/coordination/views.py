@@ -5,7 +5,6 @@ A *tenure* is one period of holding a lock. A *version* is a retained earlier va
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -17,7 +16,7 @@ from artemis.auth.scopes import ServiceScope
 from artemis.coordination.model import ClaimState, EventType, LockClaim, RevocationReason, elected_service
 from artemis.keys.model import KeyEntry
 from artemis.keys.reversals import Obstacle
-from artemis.keys.version_table import Version, Withheld
+from artemis.keys.version_table import Withheld
 
 _INT64 = {"format": "int64"}
 Revision = Annotated[int, Meta(extra_json_schema=_INT64)]
@@ -242,21 +241,3 @@ class PurgedValue(Struct, gc=False):
     readable: Annotated[
         bool, Meta(description="Whether it can be read as a version. If not, only a watch can replay it.")
     ]
-
-
-Undoable = Annotated[
-    Literal["all", "some", "none", "too-large", "disabled"],
-    Meta(
-        description="Which keys an undo can restore: `all`, `some` (with `partial`) or `none`. Session keys and values "
-        "from `artemis apply` variables have no versions. `too-large` (the write) and `disabled` (versions) "
-        "also mean none."
-    ),
-]
-
-
-def undoable(versions: Iterable[Version]) -> Undoable:
-    """Which keys an undo can restore, right after the write that has left these versions."""
-    reasons = {version.withheld for version in versions} - {"receipt"}
-    if None not in reasons:
-        return "none"
-    return "all" if len(reasons) == 1 else "some"

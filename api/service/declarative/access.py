@@ -14,7 +14,9 @@ from artemis.api.service.access.authenticator import Authenticator, digest_of
 from artemis.api.service.access.principal import Principal
 from artemis.api.service.context import CallContext
 from artemis.api.service.declarative.definitions import TOKEN_LISTS, Issuer, Secret, Token
-from artemis.api.service.declarative.describing import HIDDEN, Comparison, FieldChange, difference
+from artemis.api.service.declarative.describing import Comparison, difference
+from artemis.api.service.declarative.messages import FieldChange
+from artemis.api.service.declarative.references import HIDDEN
 from artemis.api.service.declarative.variables import kept_secret, missing_secret
 from artemis.api.service.errors import Rejected
 from artemis.api.service.identity.issuers import IssuerService

@@ -19,14 +19,18 @@ from msgspec.structs import asdict, replace
 
 from artemis.api.config.addresses import NAME, NAME_RULE
 from artemis.api.config.settings import SERVICE_ID_CHARACTERS_MAX
-from artemis.api.service.access.jwts import JWT_BYTES_MAX, URL_CHARACTERS_MAX, is_jwt
+from artemis.api.service.access.jwt_format import JWT_BYTES_MAX, URL_CHARACTERS_MAX, is_jwt
 from artemis.api.service.checks.specs import CheckSpec
 from artemis.api.service.coordination import limits
 from artemis.api.service.endpoints import PORT_MAX, address_of, parse_host
-from artemis.api.service.identity.issuers import CA_CHARACTERS_MAX, require_no_credentials
 from artemis.api.service.identity.jwks import parse_jwks_text
 from artemis.api.service.identity.prefixes import parse_prefix
-from artemis.api.service.identity.tokens import CLAIMS_MAX, validate_token
+from artemis.api.service.identity.validation import (
+    CA_CHARACTERS_MAX,
+    CLAIMS_MAX,
+    require_no_credentials,
+    validate_token,
+)
 from artemis.api.service.teams.validation import FIELD_NAMES_MAX, validated_team
 from artemis.auth import issuers as auth_issuers
 from artemis.auth.tokens import ExtendedToken

@@ -7,7 +7,6 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
-from zlib import crc32
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -29,6 +28,15 @@ from artemis.api.service.declarative.definitions import (
     has_valid_address,
 )
 from artemis.api.service.declarative.excerpts import excerpts
+from artemis.api.service.declarative.messages import FieldChange
+from artemis.api.service.declarative.references import (
+    CHECK_URL_FIELD,
+    HIDDEN,
+    generated_variable,
+    key_reference,
+    may_hold_secret,
+    url_reference,
+)
 from artemis.api.service.declarative.variables import StoredSecrets
 from artemis.api.service.registration import input_warnings
 from artemis.api.service.text import share_text
@@ -44,11 +52,9 @@ from artemis.weights import CANARY, WEIGHT_MAX, WeightedGroup, weights_by_name
 
 SHOWN_CHARACTERS_MAX = 2_000
 SHOWN_FIELDS_MAX = 100
-HIDDEN = "(secret)"
 
 _IDENTITY = ("service_id", "instance_id", "name", "key")
 _HEADER = re.compile(r"checks\[\d\]\.headers\.")
-_CHECK_URL = re.compile(r"checks\[\d\]\.url")
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 """The control characters, except tab and line feed."""
 _DEFAULTS: dict[type, dict[str, object]] = {
@@ -58,14 +64,6 @@ _DEFAULTS: dict[type, dict[str, object]] = {
     }
     for kind in (PermanentInstance, Check, Secret, Rule, Group, Primary, FailoverPolicy, Key, Team, Issuer, Token)
 }
-
-
-class FieldChange(msgspec.Struct, frozen=True):
-    """A changed field, with its old and new value as text. None stands for a missing or default value."""
-
-    field: str
-    old: str | None
-    new: str | None
 
 
 class Comparison(NamedTuple):
@@ -125,7 +123,7 @@ def without_secrets(instance: PermanentInstance, secrets: StoredSecrets) -> Perm
     numbers = _check_numbers(instance, secrets)
     for position, check in enumerate(instance.checks):
         place = (instance.service_id, instance.instance_id, str(numbers[position]))
-        headers: dict[str, str | Secret] = {name: _variable("CHECK", *place, name) for name in check.headers}
+        headers: dict[str, str | Secret] = {name: generated_variable("CHECK", *place, name) for name in check.headers}
         url = check.url
         if isinstance(url, str) and ("?" in url or secrets.covers(f"checks[{position}].url")):
             url = url_reference(instance, numbers[position])
@@ -148,7 +146,7 @@ def _check_numbers(instance: PermanentInstance, secrets: StoredSecrets) -> list[
             continue
         for number in candidates:
             place = (instance.service_id, instance.instance_id, str(number))
-            names = {_variable("CHECK", *place, name).env for name in ("url", *check.headers)}
+            names = {generated_variable("CHECK", *place, name).env for name in ("url", *check.headers)}
             if names & recorded and number not in kept.values():
                 kept[position] = number
     unused = (number for number in candidates if number not in kept.values())
@@ -160,27 +158,6 @@ def key_without_secret(entry: KeyEntry, secrets: StoredSecrets) -> Key:
     if secrets.covers("value"):
         return Key(key=entry.key, value=key_reference(entry.key), flags=entry.flags)
     return describe_entry(entry)
-
-
-def key_reference(key: str) -> Secret:
-    """The variable that is generated for the value of a key."""
-    return _variable("KEY", key)
-
-
-def bearer_reference(issuer_name: str) -> Secret:
-    """The variable that is generated for the bearer token of an issuer."""
-    return _variable("ISSUER", issuer_name, "bearer")
-
-
-def url_reference(instance: PermanentInstance, number: int) -> Secret:
-    """The variable that is generated for the URL of a check. The first check has the number 1."""
-    return _variable("CHECK", instance.service_id, instance.instance_id, str(number), "url")
-
-
-def _variable(prefix: str, *parts: str) -> Secret:
-    # The checksum distinguishes ids that differ only in characters which a variable name cannot contain.
-    readable = re.sub(r"[^A-Z0-9]+", "_", "_".join(parts).upper())[:200]
-    return Secret(env=f"{prefix}_{readable}_{crc32(msgspec.json.encode(parts)) % 0x10000:04X}")
 
 
 def released_weights(rule: RouteRule) -> dict[GroupKey, int]:
@@ -257,11 +234,6 @@ def as_written(value: object) -> object:
     return list(map(as_written, value)) if isinstance(value, list) else value
 
 
-def may_hold_secret(field: str) -> bool:
-    """Whether a field of a difference is the value of a key or the URL of a check. Headers are always hidden."""
-    return field in ("value", "value_base64") or _CHECK_URL.fullmatch(field) is not None
-
-
 def difference(
     old: Definition | None,
     new: Definition,
@@ -323,7 +295,7 @@ def _masked(field: str, text: str | None, is_secret: Callable[[str], bool]) -> s
         return None
     if _HEADER.match(field) or (may_hold_secret(field) and is_secret(field)):
         return HIDDEN
-    if _CHECK_URL.fullmatch(field) and "?" in text:
+    if CHECK_URL_FIELD.fullmatch(field) and "?" in text:
         return f"{text.partition('?')[0]}?{HIDDEN}"
     return text
 

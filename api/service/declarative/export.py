@@ -22,18 +22,16 @@ from artemis.api.service.declarative.definitions import (
 )
 from artemis.api.service.declarative.describing import (
     as_written,
-    bearer_reference,
     describe_entry,
     describe_instance,
     describe_policy,
     describe_rule,
     describe_team,
     foreign_protocol,
-    key_reference,
     key_without_secret,
-    url_reference,
     without_secrets,
 )
+from artemis.api.service.declarative.references import bearer_reference, key_reference, url_reference
 from artemis.api.service.declarative.variables import secret_capable_fields, stored_secrets
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, INSTANCE_BYTES, Slicer, slices

@@ -27,7 +27,6 @@ from artemis.api.service.declarative.definitions import (
 )
 from artemis.api.service.declarative.describing import (
     Comparison,
-    FieldChange,
     describe_entry,
     describe_instance,
     describe_key,
@@ -37,6 +36,7 @@ from artemis.api.service.declarative.describing import (
     difference,
     foreign_protocol,
 )
+from artemis.api.service.declarative.messages import FieldChange
 from artemis.api.service.declarative.rule_weights import new_weights, wanted_weights, without_rolled_back
 from artemis.api.service.declarative.variables import (
     FilledChecks,

@@ -12,19 +12,26 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Sequence
-from typing import Annotated, Literal
+from typing import Literal
 
 import msgspec
-from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec import UNSET, Struct
 
 from artemis import formats
 from artemis.api.service.access.principal import Principal
 from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.coordination.limits import TRANSACTION_BYTES_MAX
-from artemis.api.service.coordination.views import Undoable
 from artemis.api.service.declarative.access import AccessPlanner
-from artemis.api.service.declarative.definitions import OBJECTS_MAX, SECTIONS, Definition, Objects, SetName, label_of
-from artemis.api.service.declarative.describing import Comparison, FieldChange
+from artemis.api.service.declarative.definitions import OBJECTS_MAX, SECTIONS, Definition, label_of
+from artemis.api.service.declarative.describing import Comparison
+from artemis.api.service.declarative.messages import (
+    ApplyRequest,
+    ApplyResult,
+    Change,
+    FieldChange,
+    KeyDeletion,
+    Problem,
+)
 from artemis.api.service.declarative.planning import ObjectPlanner, Services
 from artemis.api.service.declarative.variables import secret_capable_fields, stored_secrets, unset_variables
 from artemis.api.service.errors import PermissionDenied, Rejected, StateConflict
@@ -69,65 +76,6 @@ _OBSOLETE_ORIGINS_MAX = 100
 _TOKENS_PER_WORK = 20
 """Each write of a token copies the table of all tokens. Copying this many counts as one unit of work."""
 _NEEDS_UPGRADE = "tokens and issuers in files require that all members run 0.10.0 or later, without upgrade_hold"
-
-
-class ApplyRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    set: SetName
-    objects: Objects
-    prune: bool = False
-    prune_all: bool = False
-    """Prune even if the definitions share no service and no key directory with the objects that the set owns."""
-    adopt: bool = False
-    dry_run: bool = False
-    by: Annotated[str, Meta(max_length=200)] = ""
-    reason: Annotated[str, Meta(max_length=1_000)] = ""
-    variables: dict[str, Annotated[str, Meta(max_length=255)]] | UnsetType = UNSET
-    """The variables that the client has resolved, by paths such as ``keys[0].value``."""
-    force: bool | UnsetType = UNSET
-    """Discard the staged weights of the rules that change, and lift the refusals for tokens and issuers."""
-
-
-class Problem(Struct, frozen=True):
-    """Why nothing was applied, or a warning. ``path`` names a field of the request's objects, or is empty."""
-
-    path: str
-    message: str
-    forbidden: bool = False
-
-
-class Change(Struct):
-    action: Literal["create", "update", "adopt", "delete"]
-    object: str
-    fields: Sequence[FieldChange] = ()
-    path: str = ""
-    applied: bool = False
-    may_be_secret: bool = True
-    """True if the cluster cannot tell whether the old values came from variables."""
-
-
-class KeyDeletion(Struct):
-    """The revision at which an apply has deleted keys."""
-
-    revision: int
-    undoable: Undoable
-
-
-class ApplyResult(Struct, kw_only=True):
-    succeeded: bool = True
-    problems: list[Problem] = []
-    warnings: list[Problem] = []
-    changes: list[Change] = []
-    unchanged: int = 0
-    unpruned: list[str] = []
-    """Objects of the set that have no definition any more."""
-    more: bool = False
-    """The transaction was full. Repeat the request."""
-    replayed: bool = False
-    """Whether an earlier attempt with this request id was applied. ``changes`` then lists only the remaining
-    changes."""
-    records_variables: bool = True
-    """Always true. Without it, the command of version 0.9.0 sends no ``ApplyRequest.variables``."""
-    key_deletion: KeyDeletion | UnsetType = UNSET
 
 
 _Holders = tuple[str | None, frozenset[str] | None]

@@ -13,7 +13,6 @@ Rows are computed on demand, because views cache what they have encoded and rare
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from enum import StrEnum
 from itertools import filterfalse
 from sys import getsizeof
 from typing import NamedTuple
@@ -24,57 +23,18 @@ from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES, BoundedCache
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.discovery.omissions import Requirement
 from artemis.api.service.endpoints import Scheme, address_of, endpoint_of
-from artemis.api.service.native.consul import LEASED, decode
+from artemis.api.service.instance_states import State
+from artemis.api.service.native.consul import decode
+from artemis.api.service.native.metadata import metadata_of, tags_of
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
-from artemis.api.service.text import is_blank
-from artemis.api.service.validation import EUREKA_FIELDS
 from artemis.catalog.services import ServiceView
 from artemis.model import Instance, Record, canonical, is_available
 from artemis.weights import CANARY, WEIGHT_MAX, Pools, Rule, TrafficSplit, integer_weights, own_weight
-from artemis.worker_ids import WORKER_OF
 
 NO_RULE = "none"
 """The rule name with which a caller asks for the instances' own weights."""
-INTERNAL_METADATA = frozenset((EUREKA_FIELDS, LEASED, WORKER_OF))
-"""Metadata keys that no view shows."""
 SHARES_BYTES_MAX = 16 * 1024 * 1024
 """Caches the shares of about 200,000 instances."""
-
-
-class State(StrEnum):
-    """The verdict on one instance. If several apply, the first one counts."""
-
-    PULLED_OUT = "pulled-out"
-    """An operator or its own registration has taken it out of traffic."""
-    FAILING = "failing"
-    STARTING = "starting"
-    """A check has not passed yet."""
-    DOWN = "down"
-    """It has registered with another status than ``up``."""
-    HELD = "held"
-    """The instance may be dead but stays in traffic: protection keeps it, here or in the region that it is imported
-    from, or the link to that region is stale."""
-    WARNING = "warning"
-    UP = "up"
-
-    @property
-    def is_listed(self) -> bool:
-        """Whether lookups that ignore the registered status list the instance."""
-        return self not in (State.PULLED_OUT, State.FAILING, State.STARTING)
-
-    @property
-    def is_serving(self) -> bool:
-        """Whether the instance gets traffic, unless a route rule gives it no share."""
-        return self in (State.UP, State.WARNING, State.HELD)
-
-    @property
-    def is_up(self) -> bool:
-        """Whether the instance counts as available in reports, as it does for failover."""
-        return self in (State.UP, State.WARNING)
-
-    @property
-    def fails_check(self) -> bool:
-        return self in (State.FAILING, State.STARTING)
 
 
 class Share(NamedTuple):
@@ -279,16 +239,3 @@ def warns(record: Record) -> bool:
         return False
     registration = decode(record.native)
     return registration is not None and any(check.status == "warning" for check in registration.checks)
-
-
-def metadata_of(instance: Instance) -> dict[str, str]:
-    """The metadata of an instance, without null values and internal keys."""
-    entries = (instance.metadata or {}).items()
-    return {key: value for key, value in entries if value is not None and key not in INTERNAL_METADATA}
-
-
-def tags_of(instance: Instance) -> list[str]:
-    """The comma-separated ``tags`` in the metadata, followed by every other entry as ``key=value``."""
-    metadata = metadata_of(instance)
-    tags = [tag.strip() for tag in metadata.pop("tags", "").split(",") if not is_blank(tag)]
-    return tags + [f"{key}={value}" for key, value in metadata.items()]

@@ -18,6 +18,7 @@ from artemis.api.service.clock import WallClock
 from artemis.api.service.context import CallContext
 from artemis.api.service.errors import NotFound, PermissionDenied, PreconditionFailed
 from artemis.api.service.native.eureka import (
+    EUREKA_FIELDS,
     PROTOCOL,
     EurekaFields,
     Status,
@@ -30,13 +31,7 @@ from artemis.api.service.registration.service import RegistrationService, WriteR
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.traffic.service import TrafficService
 from artemis.api.service.traffic.sweeps import wait_for_sweep
-from artemis.api.service.validation import (
-    EUREKA_FIELDS,
-    InstanceRef,
-    InstanceSpec,
-    WritePolicy,
-    WriteValidator,
-)
+from artemis.api.service.validation import InstanceRef, InstanceSpec, WritePolicy, WriteValidator
 from artemis.api.service.writes.commit import Outdated, commit, optimistic, update
 from artemis.api.service.writes.losses import dismiss_loss_of
 from artemis.api.service.writes.retries import earlier_result, idempotency_key

@@ -15,8 +15,8 @@ from artemis.api.service.events.model import Gap, Row
 from artemis.api.service.events.queries import Extent, Levels
 from artemis.api.service.events.schema import HOUR_S, MINUTE_S
 from artemis.api.service.events.search import HistorySearch
+from artemis.api.service.integers import INT64_MAX
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.api.service.validation import INT64_MAX
 
 ACTIONS_MAX = 200
 """A chart has the newest actions up to this number."""

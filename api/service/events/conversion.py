@@ -19,7 +19,6 @@ from msgspec.structs import replace
 from artemis.api.service import crashes
 from artemis.api.service.checks.text import verdict_text
 from artemis.api.service.clock import time_of
-from artemis.api.service.discovery.routing import INTERNAL_METADATA
 from artemis.api.service.endpoints import address_of
 from artemis.api.service.events.model import (
     OLD_TOMBSTONE,
@@ -39,6 +38,7 @@ from artemis.api.service.events.model import (
     TokenEvent,
     TokenEventName,
 )
+from artemis.api.service.native.metadata import INTERNAL_METADATA
 from artemis.api.service.times import iso_time
 from artemis.auth.tokens import ExtendedToken, TokenObservation
 from artemis.catalog.roles import Election

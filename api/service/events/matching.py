@@ -20,8 +20,8 @@ from artemis.api.service.events.model import (
     RuleEvent,
 )
 from artemis.api.service.history import EventFilter
+from artemis.api.service.integers import INT64_MAX
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
-from artemis.api.service.validation import INT64_MAX
 from artemis.auth.scopes import ServiceScope
 from artemis.changes import IMPORTED, LOCAL, InstanceChange
 from artemis.machines import canonical_address, machine_of

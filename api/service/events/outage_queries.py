@@ -11,7 +11,7 @@ from artemis.api.service.events.outage_model import PROGRESS_NAME, Kind, Outage
 from artemis.api.service.events.progress import Progress
 from artemis.api.service.events.queries import RESULT_BYTES_MAX
 from artemis.api.service.events.schema import stored_name
-from artemis.api.service.validation import INT64_MAX
+from artemis.api.service.integers import INT64_MAX
 
 if TYPE_CHECKING:
     from sqlite3 import Connection

@@ -14,18 +14,9 @@ from msgspec.structs import replace
 
 from artemis.api.service.events import schema
 from artemis.api.service.events.conversion import without_secrets
-from artemis.api.service.events.model import (
-    LOG_ROW,
-    REVISION,
-    Flag,
-    Gap,
-    InstanceEvent,
-    KeyEvent,
-    Mark,
-    Row,
-)
+from artemis.api.service.events.model import LOG_ROW, REVISION, Flag, Gap, InstanceEvent, KeyEvent, Mark, Row
 from artemis.api.service.events.progress import Progress
-from artemis.api.service.validation import INT64_MAX
+from artemis.api.service.integers import INT64_MAX
 from artemis.auth.scopes import ServiceScope
 
 if TYPE_CHECKING:

@@ -11,15 +11,7 @@ from zlib import crc32
 
 from msgspec import json
 
-from artemis.api.service.events.model import (
-    Event,
-    InstanceEvent,
-    KeyEvent,
-    LeaderEvent,
-    OperatorEvent,
-    Row,
-    TokenEvent,
-)
+from artemis.api.service.events.model import Event, InstanceEvent, KeyEvent, LeaderEvent, OperatorEvent, Row, TokenEvent
 from artemis.machines import canonical_address
 from artemis.management.model import Target
 from artemis.model import canonical

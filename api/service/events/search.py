@@ -18,9 +18,9 @@ from artemis.api.service.events.queries import Extent, Selection
 from artemis.api.service.events.reads import StoredHistory
 from artemis.api.service.events.retained import NewestRows, NumberedRows, Retained, complete_since_ms
 from artemis.api.service.history import Position
+from artemis.api.service.integers import INT64_MAX
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
-from artemis.api.service.validation import INT64_MAX
 from artemis.changes import Change
 from artemis.model import canonical
 from artemis.registry import Registry

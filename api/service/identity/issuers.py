@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 
 from msgspec.structs import replace
 
@@ -13,6 +12,7 @@ from artemis.api.service.identity.jwks import parse_jwks
 from artemis.api.service.identity.provider import FetchError, fetch_keys, tls_context
 from artemis.api.service.identity.refresh import FETCH_TIMEOUT_S
 from artemis.api.service.identity.refusals import require_no_other_case
+from artemis.api.service.identity.validation import require_no_credentials
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.text import counted, shown
 from artemis.api.service.writes.commit import commit
@@ -21,14 +21,6 @@ from artemis.auth.issuers import DeleteIssuer, Issuer, KeySource, PutIssuer
 from artemis.auth.tokens import ExtendedToken
 from artemis.errors import InvalidInput
 from artemis.outcomes import Stored
-
-CA_CHARACTERS_MAX = 64 * 1024
-
-
-def require_no_credentials(url: str) -> None:
-    """Refuse credentials in the URL of an issuer, because it is written to the audit log."""
-    if re.match(r"\w+://[^/]*@", url):
-        raise InvalidInput("url", "must not contain a user or password")
 
 
 class IssuerService:

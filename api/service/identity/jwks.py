@@ -7,7 +7,7 @@ from typing import Final
 
 import orjson
 
-from artemis.api.service.access.jwts import ALGORITHMS, KEY_ID_CHARACTERS_MAX, public_key
+from artemis.api.service.access.jwt_format import ALGORITHMS, KEY_ID_CHARACTERS_MAX, public_key
 from artemis.auth.issuers import SigningKey
 
 KEYS_MAX: Final = 64

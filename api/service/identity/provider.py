@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import orjson
 
 from artemis.api.config.addresses import Url
-from artemis.api.service.access.jwts import URL_CHARACTERS_MAX
+from artemis.api.service.access.jwt_format import URL_CHARACTERS_MAX
 from artemis.api.service.identity.jwks import parse_jwks
 from artemis.api.service.identity.proxies import proxy_for
 from artemis.auth.issuers import ISSUERS_MAX, KeySource, SigningKey

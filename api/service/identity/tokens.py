@@ -11,7 +11,6 @@ from artemis.api.service.access.auth import new_secret
 from artemis.api.service.access.authenticator import DAY_MS, Authenticator, digest_of
 from artemis.api.service.clock import WallClock
 from artemis.api.service.context import CallContext, read_barrier
-from artemis.api.service.coordination.limits import check_text
 from artemis.api.service.errors import NotFound, StateConflict
 from artemis.api.service.identity.refusals import (
     name_in_use,
@@ -19,31 +18,23 @@ from artemis.api.service.identity.refusals import (
     require_no_other_case,
     with_claims_set,
 )
+from artemis.api.service.identity.validation import PREFIX_FIELDS, validate_token
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.writes.commit import commit, existed, optimistic, update
 from artemis.api.service.writes.retries import earlier_result, idempotency_key
 from artemis.api.service.writes.token_creation import create_token
 from artemis.auth.actor import Actor
-from artemis.auth.tokens import (
-    DeleteToken,
-    ExtendedToken,
-    FormerSecret,
-    PutExtendedToken,
-    Token,
-    TokenEquals,
-)
+from artemis.auth.tokens import DeleteToken, ExtendedToken, FormerSecret, PutExtendedToken, Token, TokenEquals
 from artemis.deduplication import RequestId
 from artemis.errors import InvalidInput
 from artemis.model import canonical
 from artemis.outcomes import Transacted
 
 FORMER_SECRETS_MAX: Final = 8
-CLAIMS_MAX: Final = 16
 EXPIRY_WARNING_MS: Final = 7 * DAY_MS
 IN_USE_MS: Final = 8 * DAY_MS
 """A token counts as in use for this long after a recorded use, which covers a weekly job."""
 _SERVICE_FIELDS: Final = ("services", "exact_services", "read_services")
-_PREFIX_FIELDS: Final = ("read_keys", "write_keys", "locks")
 
 TokenFields = Mapping[str, object]
 """Fields of ``ExtendedToken`` that grant permissions, and ``days``: the lifetime from now, or None for no expiry.
@@ -241,32 +232,6 @@ def _actor_of(call: CallContext) -> Actor | None:
     return None if call.principal is None else call.principal.actor
 
 
-def validate_token(token: ExtendedToken) -> None:
-    """Raise ``InvalidInput`` if the token has an ineffective or malformed limit, invalid claims, or no permission."""
-    may_write = token.right in ("register", "operate")
-    for field in ("services", "exact_services"):
-        if getattr(token, field) and not may_write:
-            advice = "unset it, and use --read-service to limit reads"
-            raise InvalidInput(field, f"only the register and operate permissions can be limited to services; {advice}")
-    if token.read_services and token.right in ("none", "admin"):
-        raise InvalidInput("read_services", "requires the read, register or operate permission")
-    if token.read_services and may_write and not (token.services or token.exact_services):
-        raise InvalidInput("read_services", "a token reads all services that it may change, so limit its services too")
-    for field in _PREFIX_FIELDS:
-        for prefix in getattr(token, field):
-            if token.right == "admin":
-                raise InvalidInput(field, "the admin permission covers all keys and locks, and cannot be limited")
-            check_text(field, prefix)
-    if token.right == "none" and not (token.read_keys or token.write_keys or token.locks):
-        raise InvalidInput("right", "none requires a prefix in read_keys, write_keys or locks")
-    if len(token.claims) > CLAIMS_MAX:
-        raise InvalidInput("claims", f"a token may have at most {CLAIMS_MAX}")
-    if token.issuer is None and token.claims:
-        raise InvalidInput("claims", "require an issuer")
-    if token.issuer is not None and not token.claims:
-        raise InvalidInput("claims", "at least one is required, or every account at the issuer would have the token")
-
-
 def _granted(token: ExtendedToken) -> dict[str, object]:
     """What a token grants and to whom, for the audit log."""
-    return {name: getattr(token, name) for name in ("right", *_SERVICE_FIELDS, *_PREFIX_FIELDS, "issuer", "claims")}
+    return {name: getattr(token, name) for name in ("right", *_SERVICE_FIELDS, *PREFIX_FIELDS, "issuer", "claims")}

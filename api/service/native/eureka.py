@@ -13,9 +13,12 @@ from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
 from artemis.api.service.endpoints import Scheme, address_of, endpoint_of, parse_host
+from artemis.api.service.integers import INT32_MAX, INT32_MIN, INT64_MAX
 from artemis.api.service.json_depth import decode_json
-from artemis.api.service.validation import EUREKA_FIELDS, INT32_MAX, INT32_MIN, INT64_MAX
 from artemis.model import Instance, NativeRegistration, Record, canonical
+
+EUREKA_FIELDS = "eureka.instance"
+"""Metadata key under which version 0.2.0 stored the fields that only Eureka clients know."""
 
 PROTOCOL = "eureka"
 

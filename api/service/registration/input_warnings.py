@@ -16,8 +16,9 @@ import msgspec
 
 from artemis.api.service.endpoints import PORT_MAX, parse_host
 from artemis.api.service.native.consul import LEASED
+from artemis.api.service.native.eureka import EUREKA_FIELDS
 from artemis.api.service.text import shown, whole_number
-from artemis.api.service.validation import EUREKA_FIELDS, InstanceSpec
+from artemis.api.service.validation import InstanceSpec
 from artemis.management.routes import WEIGHT_MAX
 from artemis.model import Instance, NativeRegistration, Record
 

@@ -15,6 +15,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from artemis.api.service.context import CallContext, Deadline
+from artemis.api.service.native.java import COPY_PROTOCOL
 from artemis.api.service.pacing import patience_s
 from artemis.api.service.registration.batching import Batch, Batcher
 from artemis.api.service.replicated_registry import ReplicatedRegistry
@@ -25,13 +26,6 @@ from artemis.outcomes import Conflict, Renewed
 
 BATCH_LEASES_MAX = 1_000
 """A batch with this many leases, about 9 kB, accepts no more heartbeats."""
-COPY_PROTOCOL = "copy"
-"""The ``NativeRegistration.protocol`` of a *copy*: an instance that the bridge mirrors from the Java or Rust server.
-
-Clients of those servers register only when a heartbeat fails. An application that has moved to this cluster must
-therefore not be able to renew its copy: it would never register, and would disappear with the copy. Only conditional
-renewals, which the bridge sends, renew a copy.
-"""
 
 
 class RenewedLeases(NamedTuple):

@@ -21,13 +21,13 @@ from artemis.api.service.checks.specs import CHECK_METADATA
 from artemis.api.service.context import CallContext
 from artemis.api.service.discovery.consistency import ReadConsistency
 from artemis.api.service.errors import NotFound, PermissionDenied, Rejected
+from artemis.api.service.native.eureka import EUREKA_FIELDS
 from artemis.api.service.registration.input_warnings import WarningReason, remember_ignored
 from artemis.api.service.registration.missed import MissedRenewals
 from artemis.api.service.registration.renewals import RenewalBatcher, RenewedLeases
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, INSTANCE_BYTES, MEDIUM_BATCH_SIZE, Slicer
 from artemis.api.service.validation import (
-    EUREKA_FIELDS,
     Extras,
     InstanceRef,
     InstanceSpec,

@@ -18,7 +18,8 @@ from weakref import ref
 
 from msgspec import Struct
 
-from artemis.api.service.discovery.routing import RoutingTable, State, rule_of
+from artemis.api.service.discovery.routing import RoutingTable, rule_of
+from artemis.api.service.instance_states import State
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, slices, total_weight
 from artemis.catalog.services import ServiceView

@@ -16,10 +16,11 @@ from artemis.api.service.checks.targets import describe_target
 from artemis.api.service.checks.text import status_text
 from artemis.api.service.clock import WallClock
 from artemis.api.service.discovery.omissions import explain_omission
-from artemis.api.service.discovery.routing import EMPTY_TABLE, Router, RoutingTable, State
+from artemis.api.service.discovery.routing import EMPTY_TABLE, Router, RoutingTable
 from artemis.api.service.discovery.service import has_instances
 from artemis.api.service.endpoints import address_of, endpoint_of
 from artemis.api.service.history import actor_suffix
+from artemis.api.service.instance_states import State
 from artemis.api.service.registration.input_warnings import warnings_of
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices
 from artemis.api.service.spelling import closest_name

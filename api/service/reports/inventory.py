@@ -17,7 +17,8 @@ from msgspec.structs import replace
 
 from artemis.api.service.access.read_limits import readable
 from artemis.api.service.clock import WallClock
-from artemis.api.service.discovery.routing import RoutingTable, State, warns
+from artemis.api.service.discovery.routing import RoutingTable, warns
+from artemis.api.service.instance_states import State
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.counts import ServiceCounter, StateCounts, is_dismissed
 from artemis.api.service.reports.sorting import Cursor, Sort, first_rows, health_rank

@@ -8,7 +8,8 @@ from typing import Annotated
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from artemis.api.service.access.read_limits import may_read, readable
-from artemis.api.service.discovery.routing import RoutingTable, State
+from artemis.api.service.discovery.routing import RoutingTable
+from artemis.api.service.instance_states import State
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.counts import ServiceCounter
 from artemis.api.service.reports.inventory import InventoryQuery, paginate_sorted

@@ -13,9 +13,9 @@ from artemis.api.service.events.outage_model import Kind, Outage
 from artemis.api.service.events.outage_queries import Names, OutageSelection, StoredOutages
 from artemis.api.service.events.reads import StoredHistory
 from artemis.api.service.history import Position
+from artemis.api.service.integers import INT64_MAX
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.teams.usage import owner_of
-from artemis.api.service.validation import INT64_MAX
 from artemis.auth.scopes import ServiceScope
 from artemis.changes import ALL_SOURCES, Compacted
 from artemis.teams.model import NO_TEAM, Team

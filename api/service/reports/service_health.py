@@ -17,7 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from artemis.api.service.access.read_limits import may_read
-from artemis.api.service.discovery.routing import State
+from artemis.api.service.instance_states import State
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.counts import NO_INSTANCES, SERVING_STATES, ServiceCounter, StateCounts, is_dismissed
 from artemis.api.service.reports.health import HealthFinding

@@ -11,11 +11,7 @@ import pytest
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.namespaces import NamespaceCluster, obstacle
 from jepsen_lite.proxy import ProxiedCluster, SeverableCluster
-from jepsen_lite.registry import (
-    Consistency,
-    evidence_of,
-    instances_in,
-)
+from jepsen_lite.registry import Consistency, evidence_of, instances_in
 from jepsen_lite.waiting import eventually_async
 from tests.cluster.calls import Calls, checked, revision, succeeded
 from tests.cluster.living import Living

@@ -16,14 +16,7 @@ from typing import Any, Literal
 import httpx
 import pytest
 
-from artemis.client import (
-    ArtemisClient,
-    AsyncArtemisClient,
-    ClientClosed,
-    ClusterUnavailable,
-    Instance,
-    RetryPolicy,
-)
+from artemis.client import ArtemisClient, AsyncArtemisClient, ClientClosed, ClusterUnavailable, Instance, RetryPolicy
 from tests.support.fake_cluster import NODES, FakeCluster
 from tests.support.forks import holds_in_child
 

@@ -9,14 +9,7 @@ from msgspec.structs import replace
 
 from artemis.api.config.settings import HttpSettings
 from artemis.catalog.commands import Renew
-from artemis.client import (
-    AsyncArtemisClient,
-    InvalidInput,
-    Unavailable,
-    WatchBookmark,
-    WatchChanges,
-    WatchState,
-)
+from artemis.client import AsyncArtemisClient, InvalidInput, Unavailable, WatchBookmark, WatchChanges, WatchState
 from artemis.model import key_of
 from artemis.outcomes import Registered
 from tests.support.client_on_nodes import ORDERS, ByHost, play

@@ -11,11 +11,7 @@ import pytest
 import trustme
 
 from artemis.client import ArtemisClient, InvalidInput, Unavailable
-from tests.support.client_tls import (
-    both_clients,
-    server_side,
-    trusting,
-)
+from tests.support.client_tls import both_clients, server_side, trusting
 from tests.support.fake_cluster import FakeCluster
 from tests.support.socket_cluster import serving
 

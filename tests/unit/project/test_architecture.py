@@ -172,7 +172,7 @@ LAYERS = {
         "access checks spelling",
         "clock pacing placement slicing waiters",
         "bounded_cache endpoints errors operations replicated_registry text times work",
-        "crashes json_depth",
+        "crashes instance_states integers json_depth",
     ),
     CLIENT: (
         "pytest_plugin",
@@ -223,7 +223,7 @@ CACHES = {
     "artemis/machines.py:origin_of": "1,024 addresses",
     "api/service/registration/input_warnings.py:likely_field": "256 names of at most 64 characters",
     "api/service/access/authenticator.py:__init__": "4,096 addresses",
-    "api/service/access/jwts.py:public_key": "1,024 keys of at most 2 kB",
+    "api/service/access/jwt_format.py:public_key": "1,024 keys of at most 2 kB",
     "api/service/identity/provider.py:tls_context": "100 CA files of at most 64 KiB",
     "api/jobs/checks/connections.py:__init__": "50,000 addresses",
     "api/load/limits.py:__init__": "4,096 addresses",

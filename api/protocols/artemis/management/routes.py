@@ -32,9 +32,9 @@ from artemis.api.protocols.dialects.lenient_json import JsonObject
 from artemis.api.service import operations
 from artemis.api.service.discovery.catalog import CatalogReads
 from artemis.api.service.errors import Rejected
+from artemis.api.service.integers import INT64_MAX
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
 from artemis.api.service.traffic.edit_limits import ITEMS_MAX
-from artemis.api.service.validation import INT64_MAX
 from artemis.management.edits import Edit
 from artemis.management.routing import Routing
 from artemis.model import canonical

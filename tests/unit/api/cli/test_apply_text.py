@@ -12,7 +12,7 @@ from artemis.api.cli.apply import formats
 from artemis.api.cli.apply.files import FileSet
 from artemis.api.cli.apply.report import change_lines
 from artemis.api.service.declarative.describing import as_written, describe_key, difference
-from artemis.api.service.declarative.service import Change
+from artemis.api.service.declarative.messages import Change
 
 FORMATS = ("toml", "yaml", "json")
 ORDINARY = [

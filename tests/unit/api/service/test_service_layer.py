@@ -13,9 +13,10 @@ from artemis.api.service.access.principal import ClientCredentials
 from artemis.api.service.context import CallContext, Deadline
 from artemis.api.service.errors import PermissionDenied, Unauthenticated
 from artemis.api.service.events.matching import HistoryQuery
+from artemis.api.service.native.eureka import EUREKA_FIELDS
 from artemis.api.service.reports.inventory import InventoryQuery
 from artemis.api.service.traffic.service import Intent
-from artemis.api.service.validation import EUREKA_FIELDS, WritePolicy
+from artemis.api.service.validation import WritePolicy
 from artemis.api.service.writes.commit import commit, optimistic, update
 from artemis.catalog.commands import InstanceIs, Register, Registration, Renew
 from artemis.errors import RequestIdReused, Unavailable
