@@ -168,9 +168,9 @@ lint: $(INSTALLED)  ## style, format, types and declared dependencies; changes n
 	@# DEP002 reports unused packages, so it applies only where all their users are scanned. deptry does not follow
 	@# imports between our own modules: tests/unit/project/test_extras.py does, also for the extra testing.
 	$(BIN)/deptry artemis client --extend-exclude 'client/(testing|pytest_plugin|requests|aiohttp)' --optional-dependencies-dev-groups server,xds,cli,testing,kubernetes,requests,aiohttp,dev
-	$(BIN)/deptry api/kubernetes api/mirror --optional-dependencies-dev-groups server,xds,cli,testing,requests,aiohttp,dev --ignore DEP002
-	$(BIN)/deptry api/cli api/bridge api/mirror --extend-exclude 'api/cli/(authority|convert/java)' --optional-dependencies-dev-groups server,xds,testing,kubernetes,requests,aiohttp,dev --per-rule-ignores 'DEP002=httpcore|sniffio|orjson'
-	$(BIN)/deptry artemis consensus api client --extend-exclude 'api/kubernetes|client/pytest_plugin' --optional-dependencies-dev-groups cli,testing,kubernetes,dev
+	$(BIN)/deptry api/programs/kubernetes api/programs/mirror --optional-dependencies-dev-groups server,xds,cli,testing,requests,aiohttp,dev --ignore DEP002
+	$(BIN)/deptry api/programs/cli api/programs/bridge api/programs/mirror --extend-exclude 'api/programs/cli/(authority|convert/java)' --optional-dependencies-dev-groups server,xds,testing,kubernetes,requests,aiohttp,dev --per-rule-ignores 'DEP002=httpcore|sniffio|orjson'
+	$(BIN)/deptry artemis consensus api client --extend-exclude 'api/programs/kubernetes|client/pytest_plugin' --optional-dependencies-dev-groups cli,testing,kubernetes,dev
 	$(BIN)/deptry tests tools benchmarks jepsen-lite --ignore DEP002
 	$(BIN)/mypy
 

@@ -1,7 +1,7 @@
 """Changes of services, and the ring buffers of recent changes from which watches and deltas are served.
 
 Every event has its own revision. Each ``Source`` has its own ring, so that the changes of other regions, however many,
-do not evict local changes. Other parts keep their events in rings of their own (``artemis.ring``).
+do not evict local changes. Other parts keep their events in rings of their own (``artemis.common.ring``).
 """
 
 from __future__ import annotations
@@ -15,8 +15,10 @@ from typing import ClassVar, Literal
 import msgspec
 
 from artemis import formats
-from artemis.attribution import actor_size
-from artemis.auth.actor import Actor
+from artemis.access.actor import Actor
+from artemis.access.attribution import actor_size
+from artemis.common.ring import Compacted as Compacted
+from artemis.common.ring import Ring
 from artemis.errors import DataDamaged
 from artemis.model import (
     Cause,
@@ -31,8 +33,6 @@ from artemis.model import (
     encode_instance,
 )
 from artemis.part import Part, Section, SectionReader, State
-from artemis.ring import Compacted as Compacted
-from artemis.ring import Ring
 
 CHANGE_OVERHEAD_BYTES = 64
 """Fixed overhead that counts towards a ring's size limit, once per change and once per check status in the change."""

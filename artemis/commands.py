@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Union
 import msgspec
 
 from artemis import formats
-from artemis.auth.actor import Actor
+from artemis.access.actor import Actor
 from artemis.deduplication import RequestId
 from artemis.errors import DataDamaged
 from artemis.parts import PARTS

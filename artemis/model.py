@@ -18,9 +18,9 @@ from typing import ClassVar, Literal
 
 import msgspec
 
+from artemis.common.fields import Fields
+from artemis.common.lower_case import lower_case
 from artemis.errors import DataDamaged
-from artemis.fields import Fields
-from artemis.lower_case import lower_case
 
 _encoder = msgspec.msgpack.Encoder()
 

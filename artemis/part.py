@@ -14,11 +14,11 @@ from typing import ClassVar, NamedTuple, Never, Protocol, TypeVar
 
 import msgspec
 
-from artemis.auth.actor import Actor
+from artemis.access.actor import Actor
+from artemis.common.ring import E, Ring
 from artemis.model import Cause, Instance, InstanceKey, Record
 from artemis.outcomes import Outcome, RefusalReason, StepOutcome
-from artemis.region_ids import ReservedIds
-from artemis.ring import E, Ring
+from artemis.regions.ids import ReservedIds
 from artemis.teams.accounts import Accounts, Growth
 
 T = TypeVar("T")
@@ -141,7 +141,7 @@ class Section(NamedTuple):
 
 
 class Observer(Protocol):
-    """Takes notes of changes for a local history (``artemis.observations``). No method raises or changes the state."""
+    """Notes changes for a local history (``artemis.history.observations``). No method raises or changes state."""
 
     def note(self, observation: object) -> None:
         """Note a change. That of an instance must not be in the index yet, so that its former record can be found."""

@@ -2,32 +2,32 @@
 
 from __future__ import annotations
 
-from artemis.auth.issuers import Issuers
-from artemis.auth.tokens import Auth
+from artemis.access.issuers import Issuers
+from artemis.access.tokens import Auth
+from artemis.apply.ownership import Ownership
 from artemis.catalog.part import Catalog
 from artemis.catalog.tombstones import Tombstones
 from artemis.changes import ChangeHistory
+from artemis.checks.part import Health
+from artemis.cluster.members import Members
+from artemis.consul.part import Nodes
 from artemis.coordination.locks import Locks
 from artemis.coordination.primaries import Primaries
 from artemis.coordination.sessions import Sessions
 from artemis.deduplication import Deduplication
-from artemis.health.part import Health
-from artemis.interruptions import Interruptions
-from artemis.key_versions import KeyVersions
 from artemis.keys.part import Keys
+from artemis.keys.versions import KeyVersions
 from artemis.leases.overload import Overload
 from artemis.leases.part import Leases
-from artemis.losses import Losses
-from artemis.management.part import Management
-from artemis.management.sweep import Sweep
-from artemis.members import Members
-from artemis.nodes.part import Nodes
-from artemis.ownership import Ownership
+from artemis.leases.wall_times import WallTimes
+from artemis.outages.interruptions import Interruptions
+from artemis.outages.losses import Losses
 from artemis.part import Part
 from artemis.regions.failover import Failover
 from artemis.regions.imports import Imports
 from artemis.teams.part import Teams
-from artemis.wall_times import WallTimes
+from artemis.traffic.part import Management
+from artemis.traffic.sweep import Sweep
 
 PARTS: tuple[type[Part], ...] = (
     Management,

@@ -20,7 +20,7 @@ import msgspec
 from artemis import formats
 from artemis.commands import Entry, Proposal
 from artemis.deduplication import LastProposal
-from artemis.observations import Observations, OperationObservation
+from artemis.history.observations import Observations, OperationObservation
 from artemis.outcomes import Aborted, Outcome, RefusalReason, Refused, Shortfall
 from artemis.part import Command, Plan, StateLimits
 from artemis.state import RegistryState
@@ -148,7 +148,7 @@ class Registry(RegistryState):
         return self._transactions.plan(step, plan, self)
 
     def start_new_cluster(self, saved_at_ms: int) -> None:
-        """Turn the state of a backup into the initial state of a new cluster (``artemis.backup``)."""
+        """Turn the state of a backup into the initial state of a new cluster (``artemis.cluster.backup``)."""
         self.restored = True
         self.applied_index += RESTORE_GAP
         self.revision_before_entry = self.revision

@@ -15,8 +15,8 @@ from typing import TypeVar
 import msgspec
 
 from artemis import formats
-from artemis.byte_source import PIECE_BYTES, ByteSource
 from artemis.commands import LOG_FORMAT
+from artemis.common.byte_source import PIECE_BYTES, ByteSource
 from artemis.errors import DataDamaged
 from artemis.part import StateLimits
 from artemis.registry import FrozenState, Registry

@@ -15,41 +15,41 @@ from functools import partial
 from itertools import islice
 from types import MappingProxyType
 
-from artemis.auth.issuers import Issuers
-from artemis.auth.tokens import Auth, Tokens
+from artemis.access.issuers import Issuers
+from artemis.access.tokens import Auth, Tokens
 from artemis.catalog.commands import Quota
 from artemis.catalog.copies import is_held_copy
 from artemis.catalog.part import Catalog
 from artemis.catalog.services import ServiceView
 from artemis.catalog.tombstones import Tombstones
 from artemis.changes import LOCAL, Change, ChangeHistory, Compacted, Sources
+from artemis.checks.part import Health
+from artemis.checks.table import Check
+from artemis.cluster.members import Members
+from artemis.consul.migration import NODES_SERVICE, is_node_change
+from artemis.consul.part import Nodes
 from artemis.coordination.locks import Locks
 from artemis.coordination.primaries import Primaries
 from artemis.coordination.sessions import Sessions
 from artemis.deduplication import Deduplication, LastProposal, RequestId
-from artemis.health.part import Health
-from artemis.health.table import Check
-from artemis.interruptions import Interruptions
-from artemis.key_versions import KeyVersions
 from artemis.keys.part import Keys
+from artemis.keys.versions import KeyVersions
 from artemis.leases.overload import Overload, Reporter
 from artemis.leases.protection import ProtectedScope, ProtectionSettings, ProtectionView
 from artemis.leases.table import LeaseStats, LeaseTerm, term_of
-from artemis.losses import Losses
-from artemis.management.model import Target
-from artemis.management.part import Management
-from artemis.management.sweep import Sweep, candidates
-from artemis.members import Members
+from artemis.leases.wall_times import WallTimes
 from artemis.model import Instance, InstanceKey, Member, Record, canonical
-from artemis.nodes.migration import NODES_SERVICE, is_node_change
-from artemis.nodes.part import Nodes
+from artemis.outages.interruptions import Interruptions
+from artemis.outages.losses import Losses
 from artemis.outcomes import Outcome
 from artemis.part import State, StateLimits
 from artemis.parts import PARTS
 from artemis.regions.failover import Failover
 from artemis.regions.imports import Imports
 from artemis.teams.part import Teams
-from artemis.wall_times import WallTimes
+from artemis.traffic.model import Target
+from artemis.traffic.part import Management
+from artemis.traffic.sweep import Sweep, candidates
 
 
 class RegistryState(State):

@@ -13,7 +13,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 
-from artemis.api.cli import tools
+from artemis.api.programs.cli import tools
 from artemis.catalog.commands import Register, Registration
 from artemis.client import ArtemisClient, AsyncArtemisClient, Instance, RetryPolicy
 from artemis.commands import LOG_FORMAT, Proposal, decode_entry, encode_entry, encode_proposal

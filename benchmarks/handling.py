@@ -30,13 +30,13 @@ import orjson
 import uvloop
 from uvicorn.server import ServerState
 
-from artemis.api.app import create_app
+from artemis.access.actor import Actor
 from artemis.api.config.settings import HttpSettings
+from artemis.api.node.app import create_app
 from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.interpreter import GC_THRESHOLDS
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.server.request_age import RequestAgeTracker
-from artemis.auth.actor import Actor
 from artemis.client.testing import _Node
 from artemis.deduplication import RequestId
 from artemis.outcomes import Outcome

@@ -18,14 +18,14 @@ from random import Random
 import click
 import httpx
 
+from artemis.access.actor import Actor
+from artemis.access.tokens import Tokens
 from artemis.api.config.sources import load
-from artemis.api.service.events.conversion import Circumstances, instance_row
-from artemis.api.service.events.disk import FILE_NAME, PAGE_BYTES, Allowance, DatabaseFiles
-from artemis.api.service.events.model import Mark, Row
-from artemis.api.service.events.schema import HOUR_S, MINUTE_S, Level, encode_row
-from artemis.api.service.events.store import Store
-from artemis.auth.actor import Actor
-from artemis.auth.tokens import Tokens
+from artemis.api.service.history.conversion import Circumstances, instance_row
+from artemis.api.service.history.disk import FILE_NAME, PAGE_BYTES, Allowance, DatabaseFiles
+from artemis.api.service.history.model import Mark, Row
+from artemis.api.service.history.schema import HOUR_S, MINUTE_S, Level, encode_row
+from artemis.api.service.history.store import Store
 from artemis.changes import InstanceChange
 from artemis.model import Instance, encode_instance
 from benchmarks.report import machine

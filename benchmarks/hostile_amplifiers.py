@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from artemis.health.definitions import INSTANCE_CHECKS_MAX
+from artemis.checks.definitions import INSTANCE_CHECKS_MAX
 from benchmarks.hostile_routes import SESSION
 
 NAME = "amplified"

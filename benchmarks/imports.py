@@ -16,7 +16,6 @@ import click
 from artemis.api.server.interpreter import GC_THRESHOLDS
 from artemis.catalog.commands import Register, Registration
 from artemis.changes import ALL_SOURCES, ChangeRing, Compacted
-from artemis.management.model import Author
 from artemis.part import Command
 from artemis.regions.commands import (
     Confirmation,
@@ -27,6 +26,7 @@ from artemis.regions.commands import (
     RemotePut,
     SetFailover,
 )
+from artemis.traffic.model import Author
 from benchmarks.node_facts import memory_mb
 from benchmarks.state import Log, instance
 

@@ -21,9 +21,9 @@ from unittest.mock import patch
 import msgspec
 import uvloop
 
-from artemis.api import app
-from artemis.api.cli import node
 from artemis.api.http.application import Application
+from artemis.api.node import app
+from artemis.api.programs.cli import node
 from artemis.api.server.interpreter import allocated_bytes
 from artemis.consensus.applier import Applier
 from benchmarks.hostile_routes import Target, targets_of

@@ -13,10 +13,10 @@ import click
 import trustme
 from msgspec.structs import replace
 
+from artemis.api.common.checks.targets import CheckTarget
 from artemis.api.jobs.checks.messages import Assign, Observation
 from artemis.api.jobs.checks.process import ProbingProcess
 from artemis.api.service.checks.results import PASS
-from artemis.api.service.checks.targets import CheckTarget
 from benchmarks.check_servers import healthy_server
 from benchmarks.checks import KINDS, PORTS, WITH_TLS
 from benchmarks.node_facts import processor_us

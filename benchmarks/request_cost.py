@@ -21,7 +21,7 @@ from functools import partial
 import click
 import msgspec
 
-from artemis.api.service.events.recorder import ROUND_INTERVAL_S
+from artemis.api.service.history.recorder import ROUND_INTERVAL_S
 from benchmarks import cache_misses, consul_load, key_writes, peers, wrk
 from benchmarks.cpu_cost import alternate, sample
 from benchmarks.registry_load import Artemis

@@ -15,7 +15,7 @@ from pathlib import Path
 import click
 import httpx
 
-from artemis.api.cli.authority import CertificateAuthority
+from artemis.api.programs.cli.authority import CertificateAuthority
 from benchmarks import registry_load, wrk
 from benchmarks.node_facts import processor_us
 from benchmarks.scratch import scratch

@@ -22,12 +22,12 @@ from artemis.changes import Compacted
 from artemis.commands import Proposal, decode_entry, encode_entry, encode_proposal
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
-from artemis.management.edits import Begin, End, Manage
-from artemis.management.minimum import MinimumCheck
-from artemis.management.model import Author, Target
 from artemis.model import Instance, InstanceKey
 from artemis.part import Command
 from artemis.registry import Registry
+from artemis.traffic.edits import Begin, End, Manage
+from artemis.traffic.minimum import MinimumCheck
+from artemis.traffic.model import Author, Target
 from benchmarks.node_facts import memory_mb
 
 INSTANCES_PER_SERVICE = 10

@@ -15,9 +15,9 @@ from collections.abc import Callable
 import uvloop
 
 from artemis.catalog.commands import InstanceIs, Register, Registration
+from artemis.checks.commands import CheckedRegistration, RegisterChecked
+from artemis.checks.definitions import CheckDefinition
 from artemis.commands import Proposal, decode_entry, encode_entry, encode_proposal
-from artemis.health.commands import CheckedRegistration, RegisterChecked
-from artemis.health.definitions import CheckDefinition
 from artemis.keys.model import PutKey, WriteKeys
 from artemis.model import Instance, NativeRegistration
 from artemis.outcomes import Refused

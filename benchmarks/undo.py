@@ -10,7 +10,7 @@ import click
 import httpx
 
 from artemis.client import ArtemisClient, Delete, InvalidInput, Put
-from artemis.key_versions import UNDO_KEYS_MAX
+from artemis.keys.versions import UNDO_KEYS_MAX
 from benchmarks.node_facts import WORK_LAG, Metrics, longest, memory_mb
 from benchmarks.report import machine
 from benchmarks.scratch import scratch

@@ -30,7 +30,7 @@ from artemis.client.adapters.targets import TARGET_HEADER
 from artemis.client.aio import AsyncArtemisClient
 from artemis.client.discovery.balancer import Strategy
 from artemis.errors import ArtemisError, InvalidInput
-from artemis.weights import CANARY
+from artemis.traffic.weights import CANARY
 
 if not hasattr(aiohttp, "ClientMiddlewareType"):
     raise ImportError("artemis.client.aiohttp requires aiohttp 3.12 or later")

@@ -13,13 +13,13 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any
 from urllib.parse import urlsplit
 
+from artemis.catalog.worker_ids import worker_instance
 from artemis.client import AsyncArtemisClient, Check, Instance, InvalidInput
 from artemis.client.adapters.lifespans import ApplicationRun
 from artemis.client.adapters.listings import Listing, SharedListing, WorkerListing
 from artemis.client.adapters.ports import Port
 from artemis.client.adapters.serving import DRAIN_S, ServerOptions, server_options
 from artemis.client.checks import checked_checks
-from artemis.worker_ids import worker_instance
 
 logger = logging.getLogger("artemis.client")
 

@@ -9,8 +9,8 @@ from typing import Any
 
 from artemis.client.connection.nodes import split_nodes
 from artemis.client.variables import read_variable, warn_about
+from artemis.common.text_files import parse_token
 from artemis.errors import InvalidInput
-from artemis.text_files import parse_token
 
 PREFIX = "ARTEMIS_"
 DEFAULT_SERVER = "http://127.0.0.1:8080"

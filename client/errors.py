@@ -20,8 +20,8 @@ from collections import Counter
 from dataclasses import dataclass
 
 from artemis.client.error_messages import without_state_age
+from artemis.common.text import plural
 from artemis.errors import ArtemisError, ReasonCode, Unavailable
-from artemis.text import plural
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -13,11 +13,11 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from artemis.catalog.worker_ids import worker_instance
 from artemis.client.variables import read_variable
+from artemis.common.text import url_host
 from artemis.errors import InvalidInput
 from artemis.model import Instance
-from artemis.text import url_host
-from artemis.worker_ids import worker_instance
 
 PORT_MAX = 65_535
 _FIELD_TYPES = {field.name: field.type for field in msgspec.structs.fields(Instance)}

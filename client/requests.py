@@ -36,7 +36,7 @@ from artemis.client.discovery.balancer import Strategy
 from artemis.client.runtime.blocking import run_sync
 from artemis.client.sync import ArtemisClient
 from artemis.errors import ArtemisError, InvalidInput
-from artemis.weights import CANARY
+from artemis.traffic.weights import CANARY
 
 if not hasattr(HTTPAdapter, "get_connection_with_tls_context") or not hasattr(HTTPConnection, "is_connected"):
     raise ImportError("artemis.client.requests requires requests 2.32.2 and urllib3 2, or later versions")

@@ -16,32 +16,32 @@ from typing import Any, TypeVar
 
 import httpx
 
+from artemis.access.actor import Actor
 from artemis.api.config.addresses import IpNetwork
 from artemis.api.config.settings import CheckSettings, HttpSettings
-from artemis.auth.actor import Actor
+from artemis.checks.commands import CheckResult, Report, ResultKind
+from artemis.checks.definitions import ProbeReason
+from artemis.checks.table import Check
 from artemis.client.aio import AsyncArtemisClient
 from artemis.client.base import AnyClient
 from artemis.client.checks import ReportedVerdict
 from artemis.client.sync import ArtemisClient
+from artemis.cluster.members import Announce
 from artemis.commands import Entry, Proposal, decode_entry, encode_entry, encode_proposal
 from artemis.consensus.members import ConfigChange
 from artemis.consensus.status import MemberList, MemberStatus, NodeStatus, ServingStatus
 from artemis.coordination.locks import RESTORE_GRACE_MS_MAX
 from artemis.deduplication import RequestId
 from artemis.errors import InvalidInput, Unavailable
-from artemis.health.commands import CheckResult, Report, ResultKind
-from artemis.health.definitions import ProbeReason
-from artemis.health.table import Check
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
-from artemis.members import Announce
 from artemis.model import Instance, Member
 from artemis.outcomes import Outcome
 from artemis.part import Command
 from artemis.registry import Registry
 
 try:
-    from artemis.api.app import create_app
+    from artemis.api.node.app import create_app
 except ModuleNotFoundError as missing:
     raise ModuleNotFoundError(
         "artemis.client.testing requires the extra 'testing': pip install 'artemis-registry[testing]'",

@@ -15,7 +15,7 @@ from artemis.client.discovery.balancer import Strategy
 from artemis.client.runtime.blocking import run_sync
 from artemis.client.sync import ArtemisClient
 from artemis.errors import ArtemisError, InvalidInput
-from artemis.weights import CANARY
+from artemis.traffic.weights import CANARY
 
 
 class ServiceTransport(httpx.BaseTransport):

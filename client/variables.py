@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 
-from artemis.text_files import env_file_warning
+from artemis.common.text_files import env_file_warning
 
 logger = logging.getLogger("artemis.client")
 

@@ -34,7 +34,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from artemis.backup import JUMP
+from artemis.cluster.backup import JUMP
 from artemis.consensus.durability import Outbox
 from artemis.consensus.environment import Clock
 from artemis.consensus.identities import Identities

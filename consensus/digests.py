@@ -11,8 +11,9 @@ There are three outcomes:
   differ stop serving requests. They stay in the cluster, so that the missing member can break the tie when it returns.
 
 With its digest, each member announces a log format: the newest that it can read, or an older one if an operator has
-pinned the format to allow a rollback (an *upgrade hold*, see ``artemis.upgrade_hold``). The leader switches to a format
-once all members announce it. Two members compare digests if they can read the same formats, or announce the same one.
+pinned the format to allow a rollback (an *upgrade hold*, see ``artemis.cluster.upgrade_hold``). The leader switches to
+a format once all members announce it. Two members compare digests if they can read the same formats, or announce
+the same one.
 So a member with a hold is also compared with members that still run the older release.
 
 Digests double as health reports. A member sends one every few seconds even when idle, and only once its log is on disk.
@@ -33,6 +34,7 @@ from zlib import crc32
 from msgspec.structs import replace
 
 from artemis.catalog.services import digest_of
+from artemis.cluster.upgrade_hold import capped_format
 from artemis.commands import LOG_FORMAT
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.environment import Clock
@@ -40,7 +42,6 @@ from artemis.consensus.messages import MemberLoad, Message, Slowness, StateDiges
 from artemis.consensus.settings import Limits
 from artemis.model import Record
 from artemis.registry import Registry
-from artemis.upgrade_hold import capped_format
 
 log = logging.getLogger("artemis.consensus")
 

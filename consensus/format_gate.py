@@ -23,6 +23,7 @@ import logging
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT, PREVIOUS_RELEASE
 from artemis.commands import LOG_FORMAT
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.digests import StateDigests
@@ -31,7 +32,6 @@ from artemis.consensus.environment import PeerTransport
 from artemis.consensus.identities import PEERS_MAX
 from artemis.consensus.messages import Message, StateDigest
 from artemis.consensus.raft.core import RaftCore
-from artemis.upgrade_hold import PREVIOUS_FORMAT, PREVIOUS_RELEASE
 
 log = logging.getLogger("artemis.consensus")
 

@@ -17,9 +17,9 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
+from artemis.common.text import url_host
 from artemis.consensus.credentials import UNKNOWN, Credentials
 from artemis.errors import DataDamaged, InvalidInput
-from artemis.text import url_host
 
 MEMBERS: Final = b"\x10"
 """Type byte of a configuration entry. PySyncObj uses 0 to 3 and never executes this type."""

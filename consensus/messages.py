@@ -20,7 +20,7 @@ import msgspec
 from artemis.consensus.credentials import Credentials
 from artemis.consensus.members import ConfigChange
 from artemis.errors import DataDamaged
-from artemis.evidence import Evidence
+from artemis.leases.evidence import Evidence
 
 
 class TimeProof(NamedTuple):

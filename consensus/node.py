@@ -14,8 +14,9 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from artemis.auth.actor import Actor
-from artemis.cluster_settings import setting_commands
+from artemis.access.actor import Actor
+from artemis.cluster.members import Announce
+from artemis.cluster.settings import setting_commands
 from artemis.consensus.engine import Engine
 from artemis.consensus.environment import Environment
 from artemis.consensus.leadership import TRANSFER_TIMEOUT_MS
@@ -29,12 +30,11 @@ from artemis.consensus.transport.address_cache import AddressCache
 from artemis.consensus.transport.settings import TransportCounters
 from artemis.consensus.transport.tcp import TcpTransport
 from artemis.consensus.transport.tls import LinkTls
+from artemis.consul.model import SetMemberMeta
 from artemis.deduplication import RequestId
 from artemis.errors import ArtemisError, Unavailable
-from artemis.evidence import Evidence
-from artemis.members import Announce
+from artemis.leases.evidence import Evidence
 from artemis.model import Member, canonical, check_encoding
-from artemis.nodes.model import SetMemberMeta
 from artemis.outcomes import Outcome
 from artemis.part import Command
 from artemis.registry import Registry
@@ -227,7 +227,7 @@ class NodeConfig:
     meta: MemberMeta = ()
     """The metadata of this member as a Consul node."""
     cluster_settings: Mapping[str, int] = field(default_factory=dict)
-    """The cluster-wide settings that this member sets (``artemis.cluster_settings``)."""
+    """The cluster-wide settings that this member sets (``artemis.cluster.settings``)."""
     upgrade_hold: int | None = None
     """The log format beyond which this node keeps the cluster from advancing."""
 

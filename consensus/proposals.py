@@ -30,8 +30,8 @@ from math import inf
 
 from msgspec.structs import replace
 
-from artemis import upgrade_hold
-from artemis.auth.actor import Actor
+from artemis.access.actor import Actor
+from artemis.cluster import upgrade_hold
 from artemis.commands import LOG_FORMAT, Entry, Proposal, encode_entry, encode_proposal
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.backpressure import LargeWriteQueue, WaitingWrite
@@ -49,7 +49,7 @@ from artemis.consensus.status import BEHIND_SECONDS, DurationHistogram
 from artemis.consensus.timer import Timer
 from artemis.deduplication import RequestId
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
-from artemis.evidence import Evidence
+from artemis.leases.evidence import Evidence
 from artemis.leases.overload import REPORT_MS, ReportMissed
 from artemis.outcomes import Outcome, Refused
 from artemis.part import Command

@@ -6,12 +6,12 @@ import json
 from pathlib import Path
 from typing import Any
 
-from artemis.api.cli.apply.schema import json_schema
+from artemis.api.programs.cli.apply.schema import json_schema
 
 ROOT = Path(__file__).parent.parent
 SCHEMA = ROOT / "configs" / "apply.schema.json"
 PAGE = ROOT / "docs" / "reference" / "apply.md"
-BEGIN = "<!-- fields: made from api/service/declarative/definitions.py by `make fix` -->\n"
+BEGIN = "<!-- fields: made from api/common/apply/definitions.py by `make fix` -->\n"
 END = "<!-- end of fields -->\n"
 
 _TYPES = {"string": "text", "boolean": "true or false", "integer": "number"}

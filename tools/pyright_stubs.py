@@ -1,8 +1,8 @@
 """Writes the stubs that lead Pyright from ``artemis.api`` to ``api/``, and likewise for the other linked packages.
 
-Pyright does not resolve symbolic links, and has no setting that maps a package to a folder. For it, ``api/app.py`` and
-``artemis/api/app.py`` are two modules, and nothing refers to the first. It prefers ``stubPath`` to the links, so a stub
-that re-exports the real file makes that file the only definition. ``make`` keeps the stubs current.
+Pyright does not resolve symbolic links, and has no setting that maps a package to a folder. For it, ``api/node/app.py``
+and ``artemis/api/node/app.py`` are two modules, and nothing refers to the first. It prefers ``stubPath`` to the links,
+so a stub that re-exports the real file makes that file the only definition. ``make`` keeps the stubs current.
 """
 
 import re

@@ -9,7 +9,7 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from artemis.api.cli.output import EXIT_UNAVAILABLE
+from artemis.api.programs.cli.output import EXIT_UNAVAILABLE
 from jepsen_lite.cluster import READY_S
 from jepsen_lite.process import ClusterError, inherited_environment
 from tools.local_cluster import ARTEMIS_NODE, Interrupted, LocalCluster, checked_addresses, interruptible

@@ -23,8 +23,8 @@ from typing import Any, Final
 import httpx
 import uvloop
 
-from artemis.api.cli import tools
-from artemis.api.cli.authority import CertificateAuthority
+from artemis.api.programs.cli import tools
+from artemis.api.programs.cli.authority import CertificateAuthority
 from artemis.client import ArtemisError, AsyncArtemisClient, Instance
 from jepsen_lite.cluster import HOST, free_ports
 from jepsen_lite.environment import isolate

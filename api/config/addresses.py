@@ -6,7 +6,7 @@ import re
 from ipaddress import ip_address, ip_network
 from urllib.parse import urlsplit
 
-from artemis.text import url_host
+from artemis.common.text import url_host
 
 RAFT_PORT_OFFSET = 1_000
 """In generated configurations, the Raft port is the HTTP port plus this."""

@@ -17,13 +17,13 @@ from msgspec import Meta, Struct
 from artemis.api.config.addresses import NAME, NAME_RULE, Address, IpAddress, IpNetwork, Url
 from artemis.api.config.rate_limits import DEFAULT_LIMITS, LIMIT_MAX, WINDOW_S
 from artemis.catalog.commands import Quota
+from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT, PREVIOUS_RELEASE
 from artemis.consensus.settings import Timing
 from artemis.consensus.tls.certificates import ClientCertificates
 from artemis.coordination.model import CoordinationQuota
-from artemis.key_versions import KeyVersionSettings
+from artemis.keys.versions import KeyVersionSettings
 from artemis.leases.protection import ProtectionSettings
-from artemis.management.model import LogBounds
-from artemis.upgrade_hold import PREVIOUS_FORMAT, PREVIOUS_RELEASE
+from artemis.traffic.model import LogBounds
 
 SERVICE_ID_CHARACTERS_MAX = 1_024
 """Maximum length of a subscribed service id. Sessions store these ids, so their size must be bounded."""

@@ -12,15 +12,15 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from artemis.api.config.addresses import Url
+from artemis.api.config.file_reading import read_file
 from artemis.api.config.machine import this_machine
+from artemis.api.config.parse_limits import ParseBudget
 from artemis.api.config.permissions import read_failure
 from artemis.api.config.rules import check, check_data_dir, check_relative_paths, read_secrets
 from artemis.api.config.settings import Config
 from artemis.api.config.table import ENV_PREFIX, ConfigError, ExplicitValue, build_struct, flatten, quote, settings
-from artemis.api.file_reading import read_file
-from artemis.api.parse_limits import ParseBudget
-from artemis.cluster_settings import DEFAULT_SETTINGS
-from artemis.text_files import decode_text, env_file_warning
+from artemis.cluster.settings import DEFAULT_SETTINGS
+from artemis.common.text_files import decode_text, env_file_warning
 
 
 def load(flags: Mapping[str, str | bool | None], environ: Mapping[str, str], config_file: str | None = None) -> Config:

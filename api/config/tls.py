@@ -6,14 +6,14 @@ import re
 import ssl
 from pathlib import Path
 
+from artemis.api.config.file_reading import read_file
 from artemis.api.config.permissions import read_failure
 from artemis.api.config.rules import read_private
 from artemis.api.config.settings import Config
 from artemis.api.config.table import ConfigError, flatten, format_value, quote
-from artemis.api.file_reading import read_file
+from artemis.common.text_files import PEM_BYTES_MAX, pem_problem
 from artemis.consensus.tls.certificates import Certificates, TlsFiles, TlsPolicy
 from artemis.errors import InvalidInput
-from artemis.text_files import PEM_BYTES_MAX, pem_problem
 
 _PEM_CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
 

@@ -22,10 +22,10 @@ from artemis.api.console.forms import (
     require_typed_name,
 )
 from artemis.api.console.instance import find_instance, find_service, region_names
-from artemis.machines import canonical_address
-from artemis.management.model import DEFAULT_GROUP
+from artemis.catalog.machines import canonical_address
+from artemis.catalog.worker_ids import WORKER_OF
 from artemis.model import canonical
-from artemis.worker_ids import WORKER_OF
+from artemis.traffic.model import DEFAULT_GROUP
 
 ACTIONS: Mapping[str, str] = {
     "pull-out": "Pulled out.",

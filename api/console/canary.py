@@ -19,9 +19,9 @@ from artemis.api.console.forms import (
     require_typed_name,
     required_field,
 )
-from artemis.management.model import DEFAULT_GROUP
 from artemis.model import canonical
-from artemis.weights import CANARY
+from artemis.traffic.model import DEFAULT_GROUP
+from artemis.traffic.weights import CANARY
 
 SUGGESTED_GROUPS_MAX = 20
 

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Final
 
+from artemis.api.common.coordination.limits import KEY_VALUE_BYTES_MAX
 from artemis.api.console import values
 from artemis.api.console.api_client import ApiClient, ConsoleError, Row
 from artemis.api.console.content import PAGE_ROWS, PageContent, build_url, command_line
@@ -25,7 +26,6 @@ from artemis.api.console.forms import (
     required_field,
 )
 from artemis.api.console.key_versions import state_at, writes_after
-from artemis.api.service.coordination.limits import KEY_VALUE_BYTES_MAX
 
 KEY_FORM_BYTES_MAX: Final = 2 * KEY_VALUE_BYTES_MAX + 16 * 1024
 """Room for the other fields, a login, and the largest value, even if it is all line feeds, which are sent as CRLF."""

@@ -7,9 +7,9 @@ from datetime import UTC, datetime
 from http import HTTPStatus
 from itertools import groupby
 
+from artemis.api.common.times import iso_time
 from artemis.api.console.api_client import ConsoleError, Row
 from artemis.api.console.content import build_url
-from artemis.api.service.times import iso_time
 
 MINUTE_MS = 60_000
 

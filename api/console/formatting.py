@@ -7,14 +7,14 @@ from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Any
 
+from artemis.api.common.endpoints import address_of
+from artemis.api.common.text import change_texts, event_address, percent, size_text
+from artemis.api.common.times import duration, exact_duration, prose_time
 from artemis.api.console.values import preview
 from artemis.api.service.access.authenticator import DAY_MS
-from artemis.api.service.endpoints import address_of
-from artemis.api.service.text import change_texts, event_address, percent, size_text
-from artemis.api.service.times import duration, exact_duration, prose_time
+from artemis.catalog.worker_ids import configured_id
+from artemis.common.text import plural
 from artemis.model import Instance
-from artemis.text import plural
-from artemis.worker_ids import configured_id
 
 EVENT_LABELS = {
     "pull-out": "pulled out",

@@ -12,7 +12,7 @@ from artemis.api.console.api_client import ROWS_MAX, ApiClient, ConsoleError, Ro
 from artemis.api.console.content import PageContent, build_url, command_line
 from artemis.api.console.forms import Form, FormPage, FormResponse, required_field
 from artemis.model import canonical
-from artemis.weights import CANARY
+from artemis.traffic.weights import CANARY
 
 HISTORY_ROWS = 50
 

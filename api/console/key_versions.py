@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from http import HTTPStatus
 
+from artemis.api.common.text import whole_number
+from artemis.api.common.times import parse_past_time_ms
 from artemis.api.console import values
 from artemis.api.console.api_client import ApiClient, ConsoleError, Row
 from artemis.api.console.content import EVENT_ROWS, PageContent, build_url, command_line
 from artemis.api.console.forms import Form, FormPage, number_field, required_field
-from artemis.api.service.text import whole_number
-from artemis.api.service.times import parse_past_time_ms
 
 
 async def key_version(api: ApiClient, query: Form) -> PageContent:

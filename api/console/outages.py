@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 
+from artemis.api.common.text import began_on_purpose, outage_kind
 from artemis.api.console.api_client import ApiClient, Row
 from artemis.api.console.content import PAGE_ROWS, PageContent, build_url, command_line
 from artemis.api.console.events import start_of_second, timeline_url
 from artemis.api.service.access.authenticator import DAY_MS
-from artemis.api.service.text import began_on_purpose, outage_kind
 
 OVERVIEW_OUTAGES = 100
 """The overview shows this many ongoing outages, and this many of the latest, so that neither displace the others."""

@@ -18,7 +18,7 @@ from artemis.api.console.losses import lost
 from artemis.api.console.outages import outages
 from artemis.api.console.overview import overview
 from artemis.api.console.tokens import tokens
-from artemis.health.table import NODES
+from artemis.checks.table import NODES
 from artemis.model import canonical
 
 PAST_CODES = ("expired", "unregistered", "check-removed", "removed", "replaced")

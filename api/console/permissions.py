@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from artemis.api.common.errors import Unauthenticated
 from artemis.api.console.live import VIEW_PAGES
 from artemis.api.service import operations
 from artemis.api.service.access.auth import Authorizer
@@ -11,7 +12,6 @@ from artemis.api.service.access.guard import DENIALS, authorize_operation
 from artemis.api.service.access.principal import ClientCredentials
 from artemis.api.service.coordination import operations as coordination
 from artemis.api.service.coordination.locks import authorize_revocation
-from artemis.api.service.errors import Unauthenticated
 from artemis.api.service.operations import Operation
 
 OPERATIONS: Mapping[str, Operation] = {

@@ -12,6 +12,7 @@ from http import HTTPStatus
 
 from starlette.datastructures import QueryParams
 
+from artemis.api.common.access.prefixes import SEPARATORS, looks_like_pattern, parse_prefix
 from artemis.api.config.addresses import NAME, NAME_RULE
 from artemis.api.console.api_client import ApiClient, ConsoleError, Row
 from artemis.api.console.content import PAGE_ROWS, PageContent, build_url, command_line
@@ -25,7 +26,6 @@ from artemis.api.console.forms import (
     require_typed_name,
     required_field,
 )
-from artemis.api.service.identity.prefixes import SEPARATORS, looks_like_pattern, parse_prefix
 
 PREFIX_FIELDS = ("services", "read_services", "read_keys", "write_keys", "locks")
 

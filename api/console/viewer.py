@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from starlette.requests import Request
 
+from artemis.api.common.access.jwt_format import is_jwt
 from artemis.api.console.permissions import Permissions
 from artemis.api.http.auth import credentials_of
 from artemis.api.http.responses import Headers
@@ -24,7 +25,6 @@ from artemis.api.server.header_cache import TOKEN_HEADERS
 from artemis.api.service.access.auth import PREFIX, Authorizer
 from artemis.api.service.access.authenticator import secrets_in
 from artemis.api.service.access.guard import DENIALS
-from artemis.api.service.access.jwt_format import is_jwt
 from artemis.api.service.access.jwts import JwtExpired
 from artemis.api.service.access.principal import NO_PERMISSION, ClientCredentials, Principal
 

@@ -20,6 +20,7 @@ from urllib.parse import unquote_to_bytes
 from starlette.exceptions import HTTPException
 from starlette.types import Scope
 
+from artemis.api.common.errors import PermissionDenied, Unauthenticated
 from artemis.api.http.errors import denied_service_header
 from artemis.api.server.header_cache import TOKEN_HEADERS
 from artemis.api.server.request_age import CERTIFICATE
@@ -27,7 +28,6 @@ from artemis.api.service.access.authenticator import Authenticator
 from artemis.api.service.access.guard import DENIALS, Grant, Guard
 from artemis.api.service.access.jwts import KeyPending
 from artemis.api.service.access.principal import ClientCredentials, Principal
-from artemis.api.service.errors import PermissionDenied, Unauthenticated
 from artemis.api.service.operations import Operation
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.errors import ArtemisError

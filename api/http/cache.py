@@ -34,8 +34,8 @@ from artemis.api.service.traffic.shares import with_current_zones
 from artemis.api.service.work import hold, pause
 from artemis.catalog.services import ServiceView
 from artemis.changes import Change
-from artemis.management.routes import Routes
 from artemis.model import Instance, Record
+from artemis.traffic.routes import Routes
 
 _Key = tuple["ServiceEncoder", str] | tuple["ServiceEncoder", str, int]
 """Cache key: an encoder and a service id, plus the part number if a large service is cached in parts."""

@@ -13,7 +13,7 @@ from artemis.api.load.limits import ResourceLimits
 from artemis.api.load.processes import Processes
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.discovery.filters import DiscoveryFilters
-from artemis.api.service.events.recorder import Recorder
+from artemis.api.service.history.recorder import Recorder
 from artemis.api.service.layer import ServiceLayer
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 

@@ -14,8 +14,8 @@ from urllib.parse import quote
 import orjson
 from starlette.exceptions import HTTPException
 
-from artemis.api.service.errors import ReadDenied
-from artemis.api.service.text import shown
+from artemis.api.common.errors import ReadDenied
+from artemis.api.common.text import shown
 from artemis.errors import ArtemisError, InvalidInput, ReasonCode
 
 PHRASES = {413: "Payload Too Large", 422: "Unprocessable Entity"}

@@ -11,8 +11,8 @@ from itertools import accumulate
 import msgspec
 from starlette.exceptions import HTTPException
 
+from artemis.api.common.json_depth import PART_BYTES, outside_strings
 from artemis.api.http.errors import too_large
-from artemis.api.service.json_depth import PART_BYTES, outside_strings
 
 VALUES_PER_ITEM = 20
 """JSON values allowed per list element, unless the request has its own allowance."""

@@ -23,9 +23,9 @@ from urllib.parse import urlsplit
 
 from starlette.exceptions import HTTPException
 
+from artemis.api.common.text import shown
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http.responses import Headers
-from artemis.api.service.text import shown
 
 BROWSER_HEADERS = frozenset((b"origin", b"sec-fetch-site", b"accept-language"))
 """The policy allows every request that has none of these headers."""

@@ -18,12 +18,12 @@ from typing import Literal
 
 from msgspec import Struct
 
+from artemis.access.scopes import ServiceScope
 from artemis.api.http.auth import PRINCIPAL
 from artemis.api.http.requests import ApiRequest
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.principal import Principal
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
-from artemis.auth.scopes import ServiceScope
 from artemis.model import canonical
 
 WINDOW_S = 600

@@ -44,7 +44,7 @@ from artemis.api.service.registration.batching import Batch
 from artemis.api.service.registration.missed import MissedRenewals
 from artemis.api.service.registration.renewals import BATCH_LEASES_MAX, RenewedLeases, all_renewed
 from artemis.errors import ArtemisError
-from artemis.evidence import Renewal
+from artemis.leases.evidence import Renewal
 from artemis.outcomes import Renewed
 
 BODY_BYTES_MAX: Final = 64 * 1024

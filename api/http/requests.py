@@ -13,6 +13,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request, empty_receive
 from starlette.types import Receive, Scope
 
+from artemis.api.common.text import shown
 from artemis.api.http.auth import PRINCIPAL
 from artemis.api.http.cache import cached_header_test
 from artemis.api.http.compression import accepts_gzip
@@ -24,7 +25,6 @@ from artemis.api.server.header_cache import CachedHeaders
 from artemis.api.service.access.guard import Grant
 from artemis.api.service.access.principal import Principal
 from artemis.api.service.context import CallContext
-from artemis.api.service.text import shown
 from artemis.api.service.work import HOLD_STEP_BYTES, hold, pause
 
 CONSISTENCY = b"x-artemis-consistency"

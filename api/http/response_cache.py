@@ -27,6 +27,7 @@ from math import ceil
 
 from msgspec import Struct
 
+from artemis.access.scopes import ServiceScope
 from artemis.api.http.compression import (
     COMPRESSED_BYTES_MIN,
     DECOMPRESSOR_BYTES,
@@ -42,7 +43,6 @@ from artemis.api.service.discovery.catalog import CatalogReads
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.discovery.imports import ImportReads, ImportStatuses
 from artemis.api.service.work import WorkStopped, hold, hold_source, wait_for, with_deadline
-from artemis.auth.scopes import ServiceScope
 
 CACHE_BYTES_MAX = 60 * 1024 * 1024
 LISTS_BYTES_MAX = 32 * 1024 * 1024

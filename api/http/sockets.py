@@ -22,13 +22,13 @@ from starlette.status import (
 from starlette.types import Message, Receive, Scope, Send
 from starlette.websockets import WebSocket, WebSocketDisconnect, WebSocketState
 
+from artemis.api.common.errors import Unauthenticated
 from artemis.api.http.auth import authorize, grant_of
 from artemis.api.load.limits import LimitReached, ResourceLimits
 from artemis.api.load.queue import Client
 from artemis.api.server.extensions import SOCKET
 from artemis.api.service.access.guard import DENIALS, Grant, Guard
 from artemis.api.service.access.principal import Principal
-from artemis.api.service.errors import Unauthenticated
 from artemis.api.service.operations import Operation
 from artemis.errors import ArtemisError
 

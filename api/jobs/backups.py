@@ -13,9 +13,9 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
-from artemis import backup
 from artemis.api.config.settings import BackupSettings
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.cluster import backup
 from artemis.errors import DataDamaged
 
 T = TypeVar("T")

@@ -22,7 +22,7 @@ from artemis.api.load.grid import periodic_delay
 from artemis.api.load.limits import MoveRequest, ProcessLoad, ResourceLimits
 from artemis.api.load.verdict import CAUSES, CpuUsage, OverloadReporter
 from artemis.api.service.discovery.consistency import is_current
-from artemis.api.service.reports.health import HealthFinding, Severity
+from artemis.api.service.findings import HealthFinding, Severity
 from artemis.consensus.messages import MemberLoad
 from artemis.consensus.node import ConsensusNode
 from artemis.leases.overload import Reporter

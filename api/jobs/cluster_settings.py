@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 from artemis.api.config.table import format_value
 from artemis.api.load.grid import periodic_delay
-from artemis.api.service.reports.health import HealthFinding
-from artemis.cluster_settings import DEFAULT_SETTINGS, stored_settings
+from artemis.api.service.findings import HealthFinding
+from artemis.cluster.settings import DEFAULT_SETTINGS, stored_settings
 from artemis.consensus.node import ConsensusNode
 
 POLL_SECONDS = 2.0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from artemis.api.service.reports.health import HealthFinding, slow_links
+from artemis.api.service.findings import HealthFinding, slow_links
 from artemis.consensus.status import NodeStatus, PeerStatus
 
 SAMPLES = 20

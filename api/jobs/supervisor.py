@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NoReturn
 
-from artemis.backoff import ExponentialBackoff
+from artemis.common.backoff import ExponentialBackoff
 
 logger = logging.getLogger(__name__)
 

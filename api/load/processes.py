@@ -1,6 +1,6 @@
 """How the application reaches state that belongs to the whole node, whether that is one process or several.
 
-With workers (the setting ``readers``), every process of a node builds the same application, and ``api/workers``
+With workers (the setting ``readers``), every process of a node builds the same application, and ``api/node/workers``
 replaces the classes here. A function that is registered while the application is built can then be called across
 processes. Its annotations define the encoding: they must be types that msgspec decodes, and all arguments are
 positional. It may raise ``Unavailable``, ``InvalidInput`` and ``ConfigError``.

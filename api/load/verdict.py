@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from artemis.api.config.machine import cpu_cores
-from artemis.evidence import Evidence, Renewal
+from artemis.leases.evidence import Evidence, Renewal
 from artemis.leases.overload import Cause
 
 if TYPE_CHECKING:

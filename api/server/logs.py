@@ -10,8 +10,8 @@ from functools import partial
 
 import orjson
 
+from artemis.api.common.times import iso_time
 from artemis.api.server import stderr
-from artemis.api.service.times import iso_time
 
 RECENT_LINES = 500
 RECENT_CHARACTERS = 2_000
@@ -30,7 +30,7 @@ def _extra(record: logging.LogRecord) -> dict[str, object]:
 
 
 class TextFormatter(logging.Formatter):
-    """``2026-01-31T12:00:00.000Z info  artemis.api.process: message key=value``, then the traceback if there is one."""
+    """``2026-01-31T12:00:00.000Z info  artemis.api.node.process: message key=value``, then any traceback."""
 
     def format(self, record: logging.LogRecord) -> str:
         extra = "".join(f" {name}={value}" for name, value in _extra(record).items())

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-from artemis import backup
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.context import CallContext
 from artemis.api.service.discovery.consistency import LAG_MS_MAX, ReadConsistency, ReadOptions, ReadResult, is_current
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.cluster import backup
 from artemis.consensus.members import ConfigChange
 from artemis.consensus.status import NodeStatus
 from artemis.errors import Unavailable

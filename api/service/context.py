@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from msgspec import Struct
 
+from artemis.access.actor import Actor
 from artemis.api.service.access.principal import Principal
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.auth.actor import Actor
 from artemis.errors import Unavailable
 from artemis.part import Command
 from artemis.transactions import Transaction

@@ -14,28 +14,28 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
+from artemis.api.common.coordination.limits import check_name
+from artemis.api.common.errors import PermissionDenied
+from artemis.api.common.foreign import consul, eureka
+from artemis.api.common.foreign.java import COPY_PROTOCOL
+from artemis.api.common.instance_states import State
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.context import CallContext, read_barrier
-from artemis.api.service.coordination.limits import check_name
 from artemis.api.service.discovery.routing import Router, RoutingTable
-from artemis.api.service.errors import PermissionDenied
-from artemis.api.service.instance_states import State
-from artemis.api.service.native import consul, eureka
-from artemis.api.service.native.java import COPY_PROTOCOL
 from artemis.api.service.registration.service import RegistrationService
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.inventory import InventoryQuery, InventoryService
-from artemis.api.service.reports.sorting import Cursor
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, INSTANCE_BYTES, Slicer
+from artemis.api.service.sorting import Cursor
 from artemis.api.service.validation import Extras, InstanceSpec, ItemFailure, WritePolicy, WriteValidator
 from artemis.api.service.writes.commit import Outdated, commit, optimistic, update
 from artemis.api.service.writes.refusals import error_for, share_error
 from artemis.catalog.commands import InstanceIs, Unregister
+from artemis.checks.commands import CheckedRegistration, RegisterChecked
+from artemis.consul.registrations import PROTOCOL as CONSUL
 from artemis.coordination.commands import HoldsLock
 from artemis.errors import InvalidInput
-from artemis.health.commands import CheckedRegistration, RegisterChecked
 from artemis.model import Instance, InstanceKey, NativeRegistration, Record, canonical, encode_instance
-from artemis.nodes.registrations import PROTOCOL as CONSUL
 from artemis.outcomes import FullShare, Refused, Registered, Transacted
 from artemis.part import Command, Plan, Precondition
 from artemis.registry import Registry

@@ -11,9 +11,9 @@ from typing import Literal
 
 from msgspec import Struct
 
+from artemis.access.tokens import PREFIX_PERMISSIONS, PrefixPermission, TokenPermission
 from artemis.api.config.rate_limits import DEFAULT_LIMITS
 from artemis.api.load.queue import Kind
-from artemis.auth.tokens import PREFIX_PERMISSIONS, PrefixPermission, TokenPermission
 
 _NOT_AUDITED = (None, "read", "export")
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from artemis.api.common.errors import PermissionDenied
 from artemis.api.config.settings import HttpSettings
-from artemis.api.service.errors import PermissionDenied
 
 
 class Placement:

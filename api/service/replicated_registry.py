@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
-from artemis.auth.actor import Actor
+from artemis.access.actor import Actor
 from artemis.consensus.members import ConfigChange
 from artemis.consensus.status import MemberList, NodeStatus, ServingStatus
 from artemis.deduplication import RequestId

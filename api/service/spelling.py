@@ -6,9 +6,9 @@ from collections.abc import Iterable
 from difflib import get_close_matches
 from heapq import nlargest
 
+from artemis.api.common.text import shown
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, MEDIUM_BATCH_SIZE, slices
-from artemis.api.service.text import shown
-from artemis.sorted_names import common_prefix
+from artemis.common.sorted_names import common_prefix
 
 NAME_CHARACTERS_MAX = 100
 """Longer names are not compared for similarity, which takes quadratic time."""

@@ -11,23 +11,23 @@ from typing import Annotated, Literal, NamedTuple, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
+from artemis.api.common.checks.specs import CheckRules, CheckSpec
+from artemis.api.common.endpoints import PORT_MAX
+from artemis.api.common.errors import PermissionDenied
+from artemis.api.common.foreign.eureka import EUREKA_FIELDS
+from artemis.api.common.foreign.java import JAVA_REGISTRY_METADATA, TTL_METADATA
+from artemis.api.common.integers import INT32_MAX, INT32_MIN, INT64_MAX
+from artemis.api.common.json_depth import decode_json
+from artemis.api.common.text import is_blank, shown, whole_number
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.principal import Principal
-from artemis.api.service.checks.specs import CheckRules, CheckSpec
-from artemis.api.service.endpoints import PORT_MAX
-from artemis.api.service.errors import PermissionDenied
-from artemis.api.service.integers import INT32_MAX, INT32_MIN, INT64_MAX
-from artemis.api.service.json_depth import decode_json
-from artemis.api.service.native.eureka import EUREKA_FIELDS
-from artemis.api.service.native.java import JAVA_REGISTRY_METADATA, TTL_METADATA
 from artemis.api.service.placement import Placement
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.api.service.text import is_blank, shown, whole_number
 from artemis.catalog.commands import Quota
+from artemis.checks.commands import CheckedRegistration
+from artemis.checks.definitions import INSTANCE_CHECKS_MAX, CheckDefinition
 from artemis.errors import InvalidInput
-from artemis.health.commands import CheckedRegistration
-from artemis.health.definitions import INSTANCE_CHECKS_MAX, CheckDefinition
 from artemis.model import Instance, NativeRegistration, canonical
 from artemis.outcomes import Conflict
 

@@ -1,11 +1,11 @@
 """Alarms: the ``warning`` or ``failing`` status that an unhealthy Consul node passes on to its instances.
 
-``artemis.nodes`` sets the alarms, and the catalog applies them to its records.
+``artemis.consul`` sets the alarms, and the catalog applies them to its records.
 """
 
 from __future__ import annotations
 
-from artemis.machines import machine_of
+from artemis.catalog.machines import machine_of
 from artemis.model import Instance, NodeVerdict, canonical
 
 Scope = tuple[str, ...]

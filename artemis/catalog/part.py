@@ -32,6 +32,7 @@ from artemis.catalog.commands import (
     UnregisterCrashed,
 )
 from artemis.catalog.copies import Copies, add_count
+from artemis.catalog.machines import machine_of, origin_of
 from artemis.catalog.roles import Roles
 from artemis.catalog.services import ServiceIndex
 from artemis.catalog.serving import Serving
@@ -39,7 +40,6 @@ from artemis.changes import ChangeHistory, InstanceChangeType
 from artemis.errors import DataDamaged
 from artemis.leases.part import Leases
 from artemis.leases.queues import LeaseLists
-from artemis.machines import machine_of, origin_of
 from artemis.model import (
     DEADLINE_MS_MAX,
     Cause,
@@ -68,7 +68,7 @@ from artemis.outcomes import (
     Unregistered,
 )
 from artemis.part import Ledger, Part, Plan, Section, SectionReader, State
-from artemis.region_ids import suffix_of
+from artemis.regions.ids import suffix_of
 from artemis.teams.accounts import Accounts, Growth
 from artemis.teams.model import STATUS_REPORT_BYTES_MAX
 

@@ -15,8 +15,8 @@ from itertools import chain, repeat
 from operator import attrgetter, itemgetter
 from zlib import crc32
 
-from artemis.management.routes import Routes
 from artemis.model import InstanceKey, Record, canonical
+from artemis.traffic.routes import Routes
 
 _DIGEST_MASK = 2**64 - 1
 _NOTHING: frozenset[int] = frozenset()

@@ -12,9 +12,9 @@ from itertools import chain
 import msgspec
 
 from artemis import formats
-from artemis.auth.actor import Actor
+from artemis.access.actor import Actor
+from artemis.catalog.machines import machine_of
 from artemis.leases.table import renewed_ms
-from artemis.machines import machine_of
 from artemis.model import Cause, InstanceKey, Record
 from artemis.part import Part, Section, SectionReader, State
 
@@ -82,8 +82,8 @@ class Tombstones(Part):
         self.size_bytes = 0
         self.losses: dict[str, Loss] = {}
         """The services whose latest removal was a loss, the oldest first. Derived from the tombstones. Only the entries
-        of services without instances are sure to be the same on every node. From log format 9, ``artemis.losses`` is
-        used instead."""
+        of services without instances are sure to be the same on every node. From log format 9,
+        ``artemis.outages.losses`` is used instead."""
 
     def on_register(self, key: InstanceKey) -> None:
         self.losses.pop(key.service_id, None)

@@ -18,11 +18,11 @@ from typing import Literal
 from artemis import formats
 from artemis.catalog.alarms import node_name_of
 from artemis.catalog.part import Catalog
-from artemis.health.part import Health
-from artemis.health.table import NODES
+from artemis.checks.part import Health
+from artemis.checks.table import NODES
+from artemis.consul.part import Nodes
 from artemis.leases.overload import Overload
 from artemis.model import CheckStatus, InstanceKey, Record
-from artemis.nodes.part import Nodes
 from artemis.part import State
 
 LivenessTest = Literal["lease", "probe", "ttl", "node-probe", "node-ttl"]

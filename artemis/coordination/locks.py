@@ -24,6 +24,8 @@ from msgspec.structs import replace
 from artemis import formats
 from artemis.catalog.part import Catalog
 from artemis.changes import ChangeHistory, InstanceChange
+from artemis.common.ring import Compacted
+from artemis.common.sorted_names import SortedNames
 from artemis.coordination import holds
 from artemis.coordination.commands import Acquire, Detach, HoldsLock, Release, Revoke
 from artemis.coordination.model import (
@@ -41,8 +43,6 @@ from artemis.leases.table import deadline_after
 from artemis.model import InstanceKey
 from artemis.outcomes import Coordinated, Outcome, RefusalReason, Refused
 from artemis.part import Part, Section, SectionReader, State
-from artemis.ring import Compacted
-from artemis.sorted_names import SortedNames
 
 Subject = TypeVar("Subject", str, InstanceKey)
 

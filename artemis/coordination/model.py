@@ -13,8 +13,8 @@ from zlib import crc32
 import msgspec
 from msgspec import Meta
 
-from artemis.attribution import actor_size
-from artemis.auth.actor import Actor
+from artemis.access.actor import Actor
+from artemis.access.attribution import actor_size
 from artemis.model import InstanceKey
 from artemis.teams.accounts import Amounts
 

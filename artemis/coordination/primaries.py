@@ -19,20 +19,20 @@ from zlib import crc32
 import msgspec
 
 from artemis import formats
-from artemis.auth.actor import Actor
+from artemis.access.actor import Actor
 from artemis.catalog.part import Catalog
 from artemis.catalog.roles import PRIMARY_TAG, Election, Metadata
 from artemis.changes import ChangeHistory
+from artemis.checks.part import Health
+from artemis.common.ring import Compacted
 from artemis.coordination import holds
 from artemis.coordination.commands import MovePrimary, SetElection
 from artemis.coordination.locks import Locks
 from artemis.coordination.model import PRIMARY_PREFIX, CoordinationEvent, elected_service, primary_lock
 from artemis.coordination.sessions import Sessions
-from artemis.health.part import Health
 from artemis.model import Cause, Instance, InstanceKey, Record
 from artemis.outcomes import Coordinated, Outcome, RefusalReason, Refused
 from artemis.part import Ledger, Part, Plan, Section, SectionReader, State
-from artemis.ring import Compacted
 
 ELECTIONS_MAX = 10_000
 """``SetElection`` is refused once this many elections exist. Part of the log format."""

@@ -13,7 +13,9 @@ from itertools import chain, islice
 
 from msgspec.structs import astuple, replace
 
-from artemis.attribution import stored_fields
+from artemis.access.attribution import stored_fields
+from artemis.common.ring import Ring
+from artemis.common.sorted_names import SortedNames
 from artemis.coordination.commands import CloseSession, OpenSession, SetCoordinationQuota
 from artemis.coordination.model import CoordinationEvent, CoordinationQuota, EventType, LockClaim, Session
 from artemis.coordination.ties import Ties, is_broken
@@ -21,8 +23,6 @@ from artemis.leases.part import Leases
 from artemis.leases.table import TimerWheel, deadline_after
 from artemis.outcomes import Configured, Coordinated, Outcome, Refused, SessionOpened
 from artemis.part import Part, Section, SectionReader, State
-from artemis.ring import Ring
-from artemis.sorted_names import SortedNames
 
 EXPIRY_WORK_MAX = 1_000
 """Work budget per log entry for ending expired sessions, and separately for sessions whose checks failed. Each session,

@@ -6,13 +6,13 @@ from typing import TypeVar
 
 from artemis import formats
 from artemis.changes import ChangeHistory, InstanceChange
+from artemis.common.ring import Compacted
+from artemis.consul.part import Nodes
+from artemis.consul.registrations import STATUS_OF, decode
 from artemis.coordination import holds
 from artemis.coordination.model import CheckTie, Session
 from artemis.model import CheckStatus, InstanceKey, canonical
-from artemis.nodes.part import Nodes
-from artemis.nodes.registrations import STATUS_OF, decode
 from artemis.part import State
-from artemis.ring import Compacted
 
 Subject = TypeVar("Subject", str, InstanceKey)
 

@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from artemis.sorted_names import common_prefix
+from artemis.common.sorted_names import common_prefix
 
 # Part of the log format.
 GAPS_MAX = 2_048

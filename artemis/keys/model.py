@@ -9,7 +9,7 @@ from zlib import crc32
 
 import msgspec
 
-from artemis.auth.actor import Actor
+from artemis.access.actor import Actor
 from artemis.part import Command, Precondition
 
 SESSION_KEYS_MAX = 1_000

@@ -10,7 +10,9 @@ from operator import attrgetter
 import msgspec
 
 from artemis import formats
-from artemis.attribution import actor_size, stored_fields
+from artemis.access.attribution import actor_size, stored_fields
+from artemis.common.ring import Compacted, Ring
+from artemis.common.sorted_names import SortedNames, common_prefix
 from artemis.coordination.locks import Locks
 from artemis.coordination.sessions import Sessions
 from artemis.keys.delays import LockDelays
@@ -35,8 +37,6 @@ from artemis.keys.tombstones import KeyTombstone, KeyTombstones
 from artemis.keys.verbs import Evaluation, version_of
 from artemis.outcomes import KeysWritten, RefusalReason, VerbsApplied
 from artemis.part import Ledger, Part, Plan, Section, SectionReader, State
-from artemis.ring import Compacted, Ring
-from artemis.sorted_names import SortedNames, common_prefix
 from artemis.teams.accounts import Accounts, Growth
 
 _OWN_TOMBSTONES_MAX = 128

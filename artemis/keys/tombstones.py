@@ -8,7 +8,7 @@ from zlib import crc32
 
 import msgspec
 
-from artemis.sorted_names import SortedNames
+from artemis.common.sorted_names import SortedNames
 
 TOMBSTONES_MAX = 5_000
 """Part of the log format."""

@@ -7,7 +7,7 @@ from itertools import chain
 
 import msgspec
 
-from artemis.auth.actor import Actor
+from artemis.access.actor import Actor
 from artemis.keys.gaps import Gaps
 from artemis.keys.version_table import Version, VersionTable, Write
 from artemis.part import SectionReader

@@ -15,7 +15,7 @@ from typing import Literal
 
 import msgspec
 
-from artemis.auth.actor import Actor
+from artemis.access.actor import Actor
 from artemis.keys import gaps
 from artemis.keys.gaps import Gaps
 from artemis.keys.model import KeyEntry

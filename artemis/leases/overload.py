@@ -1,9 +1,9 @@
 """Keeps instances listed while a member is too slow to serve their heartbeats.
 
-A member reports what it may have missed (``artemis.evidence``): certain leases and TTL checks, those registered from
-certain addresses, or all. These are *held*, that is kept from expiring, as if a heartbeat had renewed them when the
-report ended. Unlike protection against mass eviction (``protection.py``) this has no threshold, but it follows the same
-settings ``protection`` and ``protection_hold_ms``. Sessions are never held.
+A member reports what it may have missed (``artemis.leases.evidence``): certain leases and TTL checks, those
+registered from certain addresses, or all. These are *held*, that is kept from expiring, as if a heartbeat had renewed
+them when the report ended. Unlike protection against mass eviction (``protection.py``) this has no threshold, but it
+follows the same settings ``protection`` and ``protection_hold_ms``. Sessions are never held.
 """
 
 from __future__ import annotations

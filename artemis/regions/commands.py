@@ -9,9 +9,9 @@ from typing import Literal
 
 import msgspec
 
-from artemis.management.model import Author
 from artemis.model import Instance, InstanceKey, NativeRegistration
 from artemis.part import Command, Precondition
+from artemis.traffic.model import Author
 
 IMPORTS_MAX = 16
 IMPORT_INSTANCES_DEFAULT = 100_000

@@ -29,16 +29,16 @@ from msgspec.structs import replace
 
 from artemis.catalog.part import Catalog
 from artemis.changes import OWN, ChangeHistory, Compacted
-from artemis.health.part import Health
-from artemis.management.model import Author, FailoverChange
-from artemis.management.part import Management
-from artemis.management.sweep import weight
+from artemis.checks.part import Health
 from artemis.model import InstanceKey, canonical, is_available
 from artemis.outcomes import Configured, RefusalReason, Refused, Stored
 from artemis.part import Ledger, Part, Plan, Section, SectionReader, State
-from artemis.region_ids import plain_id, suffix_of
 from artemis.regions.commands import ALL_SERVICES, POLICIES_MAX, POLICY_REGIONS_MAX, SetFailover
+from artemis.regions.ids import plain_id, suffix_of
 from artemis.regions.imports import Imports, LinkLedger
+from artemis.traffic.model import Author, FailoverChange
+from artemis.traffic.part import Management
+from artemis.traffic.sweep import weight
 
 # These constants are part of the log format.
 FAILBACK_AFTER_MS = 30_000

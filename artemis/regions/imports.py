@@ -13,11 +13,9 @@ from artemis.catalog import section
 from artemis.catalog.part import Catalog, InstanceLedger
 from artemis.catalog.services import ServiceIndex, ServiceView
 from artemis.errors import DataDamaged
-from artemis.management.part import Management
 from artemis.model import Instance, InstanceKey, NativeRegistration, Record, encode_instance, identity, key_of
 from artemis.outcomes import Configured, Imported, Outcome, RefusalReason, Refused, Stored
 from artemis.part import Ledger, Part, Plan, Section, SectionReader, State
-from artemis.region_ids import imported_instance, imported_key, is_region_name
 from artemis.regions.commands import (
     BATCH_CHANGES_MAX,
     IMPORT_BYTES_MAX,
@@ -33,6 +31,8 @@ from artemis.regions.commands import (
     RemoteChange,
     RemoteDelete,
 )
+from artemis.regions.ids import imported_instance, imported_key, is_region_name
+from artemis.traffic.part import Management
 
 STALE_AFTER_MS = 15_000
 """A link becomes stale this long, on the lease clock, after its copy was last confirmed as up to date. Part of the log

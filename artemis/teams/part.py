@@ -12,9 +12,9 @@ import msgspec
 
 from artemis import formats
 from artemis.catalog.part import Catalog
+from artemis.checks.part import Health, check_quotas
+from artemis.checks.table import probe_rate_of
 from artemis.coordination.sessions import Sessions
-from artemis.health.part import Health, check_quotas
-from artemis.health.table import probe_rate_of
 from artemis.keys.part import Keys
 from artemis.outcomes import Overlap, RefusalReason, Stored
 from artemis.part import Command, Part, Plan, Section, SectionReader, State

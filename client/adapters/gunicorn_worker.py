@@ -19,8 +19,8 @@ from urllib.parse import urlsplit
 from artemis.client.adapters.server_internals import GUNICORN_WORKER, has_internals
 from artemis.client.adapters.targets import TARGET_KEY, AsgiGuard, WsgiGuard, accept_calls_to
 from artemis.client.adapters.uvicorn_server import NO_GUARD, UvicornServer, guard_loaded_application
+from artemis.common.text import url_host
 from artemis.model import Instance
-from artemis.text import url_host
 
 WorkerKind = Literal["wsgi", "asgi", "uvicorn"]
 

@@ -10,6 +10,7 @@ import asyncio
 import logging
 import time
 
+from artemis.catalog.worker_ids import WORKER_OF
 from artemis.client.adapters.claims import ProcessClaim
 from artemis.client.adapters.serving import ServerOptions, remove_if_last, remove_instances
 from artemis.client.adapters.supervisor import Supervisor
@@ -17,7 +18,6 @@ from artemis.client.aio import AsyncArtemisClient
 from artemis.client.registration.registrations import AsyncRegistration
 from artemis.errors import ArtemisError, Unavailable
 from artemis.model import Instance
-from artemis.worker_ids import WORKER_OF
 
 logger = logging.getLogger("artemis.client")
 

@@ -12,8 +12,8 @@ from typing import Any
 import httpx
 
 from artemis.client.runtime.greenlets import socket_patcher
+from artemis.common.text_files import pem_problem
 from artemis.errors import InvalidInput
-from artemis.text_files import pem_problem
 
 logger = logging.getLogger("artemis.client")
 

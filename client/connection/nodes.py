@@ -10,7 +10,7 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from urllib.parse import unquote_to_bytes, urlsplit, urlunsplit
 
-from artemis.backoff import doubled
+from artemis.common.backoff import doubled
 from artemis.errors import InvalidInput
 
 AVOID_BASE_S = 1.0

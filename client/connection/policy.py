@@ -6,8 +6,8 @@ import math
 import random
 from dataclasses import dataclass, fields, replace
 
-from artemis.backoff import doubled
 from artemis.client.connection.actions import Timeouts
+from artemis.common.backoff import doubled
 from artemis.errors import InvalidInput
 
 

@@ -17,8 +17,8 @@ from contextlib import suppress
 
 import httpx
 
-from artemis.backoff import ExponentialBackoff
 from artemis.client.connection.sync_http import InterruptibleSockets
+from artemis.common.backoff import ExponentialBackoff
 
 logger = logging.getLogger("artemis.client")
 

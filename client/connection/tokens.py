@@ -21,8 +21,8 @@ from pathlib import Path
 
 import msgspec
 
+from artemis.common.text_files import decode_text, parse_token
 from artemis.errors import InvalidInput
-from artemis.text_files import decode_text, parse_token
 
 logger = logging.getLogger("artemis.client")
 

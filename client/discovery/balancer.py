@@ -18,8 +18,8 @@ from artemis.client.discovery.outliers import Address, FailureTracker, address_o
 from artemis.client.results import RoutedGroup
 from artemis.errors import InvalidInput
 from artemis.model import Instance, InstanceKey, canonical, is_available
-from artemis.region_ids import suffix_of
-from artemis.weights import Rule, TrafficSplit, WeightedGroup, group_name, integer_weights, own_weight
+from artemis.regions.ids import suffix_of
+from artemis.traffic.weights import Rule, TrafficSplit, WeightedGroup, group_name, integer_weights, own_weight
 
 Strategy = Literal["round-robin", "random", "least-recently-failed", "least-requests"]
 STRATEGIES: tuple[Strategy, ...] = ("round-robin", "random", "least-recently-failed", "least-requests")

@@ -17,7 +17,7 @@ import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 
-from artemis.backoff import doubled
+from artemis.common.backoff import doubled
 from artemis.model import Instance, InstanceKey, key_of
 
 AVOID_BASE_S = 1.0

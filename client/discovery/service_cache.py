@@ -34,7 +34,7 @@ from artemis.client.results import Consistency, RoutedGroup, Service, Services, 
 from artemis.client.runtime.base import Event
 from artemis.errors import InvalidInput
 from artemis.model import Instance, InstanceKey, canonical, key_of
-from artemis.region_ids import suffix_of
+from artemis.regions.ids import suffix_of
 
 logger = logging.getLogger("artemis.client")
 

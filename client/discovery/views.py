@@ -13,7 +13,7 @@ from artemis.client.discovery.service_cache import CachedService
 from artemis.client.discovery.shards import Shard
 from artemis.client.errors import NoInstance
 from artemis.model import Instance, canonical, key_of
-from artemis.weights import CANARY
+from artemis.traffic.weights import CANARY
 
 
 class ServiceView:

@@ -19,9 +19,9 @@ from artemis.client.connection.responses import FailedInstance, PollResult, deco
 from artemis.client.registration import sharing
 from artemis.client.registration.leases import HeartbeatBatch, Lease
 from artemis.client.registration.sharing import InstancePage
+from artemis.common.text import plural
 from artemis.errors import InvalidInput
 from artemis.model import Instance
-from artemis.text import plural
 
 CRASH_HEADER = "x-artemis-crash"
 DEFAULT_TTL_MS = 20_000

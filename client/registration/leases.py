@@ -28,7 +28,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from artemis.backoff import doubled
 from artemis.client.checks import Check
 from artemis.client.connection.responses import RETRYABLE_CODES, FailedInstance
 from artemis.client.connection.wire import UNCONDITIONAL, Precondition
@@ -36,6 +35,7 @@ from artemis.client.errors import Refused
 from artemis.client.registration.sharing import StoredRegistration, WorkerDetector
 from artemis.client.results import InstanceVersion
 from artemis.client.runtime.base import Event
+from artemis.common.backoff import doubled
 from artemis.errors import InvalidInput
 from artemis.model import Instance, InstanceKey, key_of
 

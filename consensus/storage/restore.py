@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from artemis import snapshot
-from artemis.backup import InitialState
+from artemis.cluster.backup import InitialState
 from artemis.commands import LOG_FORMAT, decode_entry
 from artemis.consensus.environment import Disk, Random
 from artemis.consensus.storage.formats import REGULAR

@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from artemis import snapshot
-from artemis.byte_source import ByteSource
+from artemis.common.byte_source import ByteSource
 from artemis.consensus.environment import Disk
 from artemis.consensus.members import Configuration
 from artemis.consensus.messages import LogEntry

@@ -14,7 +14,7 @@ import re
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from artemis.byte_source import ByteSource
+from artemis.common.byte_source import ByteSource
 from artemis.consensus.environment import Disk, DiskQueue
 from artemis.consensus.messages import LogEntry
 from artemis.consensus.storage import formats, snapshot_file

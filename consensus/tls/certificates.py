@@ -13,9 +13,9 @@ from collections import defaultdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
+from artemis.common.text_files import PEM_BYTES_MAX, pem_problem
 from artemis.consensus.tls.validation import client_error, link_error
 from artemis.errors import InvalidInput
-from artemis.text_files import PEM_BYTES_MAX, pem_problem
 
 if TYPE_CHECKING:
     from cryptography import x509

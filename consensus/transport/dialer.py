@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from artemis.backoff import ExponentialBackoff
+from artemis.common.backoff import ExponentialBackoff
 from artemis.consensus import environment
 from artemis.consensus.transport.addresses import PeerAddresses
 from artemis.consensus.transport.handshake import PeerProcess

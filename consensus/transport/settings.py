@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from artemis.backoff import doubled
+from artemis.common.backoff import doubled
 from artemis.consensus.environment import TransportEvents
 from artemis.consensus.transport.local_identity import LocalIdentity
 from artemis.consensus.transport.tls import LinkTls

@@ -31,7 +31,7 @@ from typing import Self, TypeVar
 
 import orjson
 
-from artemis.api.cli.authority import CertificateAuthority
+from artemis.api.programs.cli.authority import CertificateAuthority
 from jepsen_lite.http1 import Connection
 from jepsen_lite.process import ClusterError, NodeProcess
 from jepsen_lite.reaper import Reaper

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
-from artemis.api.cli import tools
+from artemis.api.programs.cli import tools
 from jepsen_lite.cluster import Cluster
 from tests.cluster.calls import Calls, calls_on, checked
 from tests.support.command_line import Artemis, Done

@@ -8,15 +8,15 @@ from random import Random
 import pytest
 
 from artemis import snapshot
-from artemis.api.cli import tools
+from artemis.access.actor import Actor
 from artemis.api.config.settings import AccessSettings
+from artemis.api.programs.cli import tools
 from artemis.api.service.access.principal import Principal
-from artemis.api.service.events import search
-from artemis.auth.actor import Actor
+from artemis.api.service.history import search
 from artemis.commands import decode_entry
-from artemis.management.edits import Begin, End, Manage, SetRetention
-from artemis.management.model import Author, LogBounds, Target
 from artemis.part import StateLimits
+from artemis.traffic.edits import Begin, End, Manage, SetRetention
+from artemis.traffic.model import Author, LogBounds, Target
 from tests.support.console import Console, assert_command_exists
 from tests.support.coordination import Caller, encoded
 from tests.support.declared_writes import Node, is_acknowledged
@@ -231,7 +231,7 @@ def test_commands_show_the_actor_last_and_say_how_to_continue(command, monkeypat
         return [line.split()[-1] for line in out.splitlines()], err.split()[-2:] if "--before" in err else []
 
     for module in "history", "kv_versions", "locks":
-        monkeypatch.setattr(f"artemis.api.cli.commands.{module}.read", read)
+        monkeypatch.setattr(f"artemis.api.programs.cli.commands.{module}.read", read)
     column, next_page = run("--until", "2023-11-14T22:13:20Z")
     assert column == ["ACTOR", "bob"]
     assert run(*next_page) == run("--actor", "ann") == (["ACTOR", "ann"], [])

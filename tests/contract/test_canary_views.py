@@ -5,12 +5,12 @@ from collections import Counter
 
 import pytest
 
+from artemis.api.common.foreign.consul import Service
 from artemis.api.config.sources import load
 from artemis.api.protocols.common.deployment import of_config
 from artemis.api.protocols.consul.canary import with_share
 from artemis.api.protocols.eureka import routes as eureka_routes
 from artemis.api.service.discovery.routing import Share
-from artemis.api.service.native.consul import Service
 from tests.support.http import Api
 from tests.support.linked_node import SETTINGS, LinkedNode, at, put
 from tests.support.name_server import name_server

@@ -13,6 +13,7 @@ import httpx
 import pytest
 from starlette.types import Receive, Scope, Send
 
+from artemis.access.tokens import DeleteToken, PutToken, Token
 from artemis.api.config.addresses import IpNetwork
 from artemis.api.config.settings import AccessSettings
 from artemis.api.console import live, pages, site
@@ -20,7 +21,6 @@ from artemis.api.console.actions import ACTIONS
 from artemis.api.console.formatting import split_at_ports
 from artemis.api.console.pages import PAGES
 from artemis.api.server.request_age import CERTIFICATE
-from artemis.auth.tokens import DeleteToken, PutToken, Token
 from tests.support.console import HOSTILE, Console, Elements, assert_command_exists
 from tests.support.http import ADMIN, pull_out, snake_instance
 

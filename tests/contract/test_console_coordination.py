@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from artemis.api.common.coordination.limits import KEY_VALUE_BYTES_MAX
 from artemis.api.config.settings import AccessSettings
 from artemis.api.console import coordination_pages, values
-from artemis.api.service.coordination.limits import KEY_VALUE_BYTES_MAX
 from tests.support import loopback
 from tests.support.console import HOSTILE, Console, Elements, assert_command_exists
 from tests.support.http import ADMIN, NOW_MS

@@ -2,7 +2,7 @@
 
 import pytest
 
-from artemis.api.service.reports.health import HealthFinding
+from artemis.api.service.findings import HealthFinding
 from tests.support.console import HOSTILE, Console
 from tests.support.http import ADMIN, snake_instance
 

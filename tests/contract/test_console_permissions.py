@@ -4,13 +4,13 @@ from hashlib import sha256
 
 import pytest
 
+from artemis.access.tokens import PrefixToken, PutPrefixToken
 from artemis.api.config.settings import AccessSettings
 from artemis.api.console.actions import ACTIONS
 from artemis.api.console.permissions import OPERATIONS, Permissions
 from artemis.api.console.viewer import COOKIE
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.principal import ClientCredentials
-from artemis.auth.tokens import PrefixToken, PutPrefixToken
 from tests.support.console import Console
 from tests.support.http import NOW_MS, snake_instance
 from tests.support.loopback import LoopbackCluster

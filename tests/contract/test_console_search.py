@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
+from artemis.access.scopes import ServiceScope
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.layer import ServiceLayer
-from artemis.auth.scopes import ServiceScope
 from tests.support.console import Console
 
 

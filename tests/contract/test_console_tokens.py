@@ -6,10 +6,10 @@ import re
 
 import pytest
 
+from artemis.access.tokens import PutToken, Token, UseTokens
 from artemis.api.config.settings import AccessSettings
 from artemis.api.console import tokens
 from artemis.api.console.formatting import last_use
-from artemis.auth.tokens import PutToken, Token, UseTokens
 from tests.support.console import HOSTILE, Console, Elements, assert_command_exists
 from tests.support.http import ADMIN
 

@@ -10,8 +10,8 @@ import pytest
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.consul import reading
-from artemis.nodes.model import DeleteNode, RenewService
-from artemis.nodes.sweep import NodeSweep
+from artemis.consul.model import DeleteNode, RenewService
+from artemis.consul.sweep import NodeSweep
 from artemis.transactions import Transaction
 from jepsen_lite.waiting import until_async
 from tests.support import old_logs

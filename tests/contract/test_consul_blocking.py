@@ -6,7 +6,7 @@ import orjson
 import pytest
 
 from artemis.api.http import response_cache
-from artemis.health.commands import CheckedRegistration, RegisterChecked
+from artemis.checks.commands import CheckedRegistration, RegisterChecked
 from jepsen_lite.waiting import until_async
 from tests.support.consul_agent import SETTINGS, WEB, A, Host, put
 from tests.support.http import Api

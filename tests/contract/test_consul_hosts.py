@@ -9,12 +9,13 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from artemis import backup, formats, snapshot
-from artemis.api.cli import api_client, tools
+from artemis import formats, snapshot
+from artemis.api.programs.cli import api_client, tools
 from artemis.api.protocols.admin import hosts as routes
 from artemis.api.protocols.dns.consul_names import ConsulNames
 from artemis.api.service.consul import declarations
 from artemis.client.testing import registry
+from artemis.cluster import backup
 from tests.support.access import Site, bearer
 from tests.support.consul_agent import PROXY, SETTINGS, WEB, A, B, Host, addresses, put
 from tests.support.examples import examples

@@ -4,15 +4,16 @@ import asyncio
 
 import pytest
 
-from artemis import backup, snapshot
+from artemis import snapshot
 from artemis.api.config.settings import HttpSettings
 from artemis.catalog.commands import Register, Registration
+from artemis.checks.commands import CheckResult, Report
+from artemis.cluster import backup
 from artemis.commands import LOG_FORMAT
 from artemis.consensus.digests import MemoryScrub
-from artemis.health.commands import CheckResult, Report
+from artemis.consul.model import SetMemberMeta
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
-from artemis.nodes.model import SetMemberMeta
 from jepsen_lite.waiting import until_async
 from tests.support import old_logs
 from tests.support.access import Site, bearer

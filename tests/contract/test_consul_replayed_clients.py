@@ -6,7 +6,7 @@ from importlib.metadata import version
 
 import pytest
 
-from artemis.api.app import create_app
+from artemis.api.node.app import create_app
 from artemis.api.service.consul.silent_proxies import FINDING_MS, PROXIES_MAX
 from tests.support.access import Site, bearer
 from tests.support.consul_agent import DB, PROXY, SETTINGS, WEB, A, B, C, Host, leased, put

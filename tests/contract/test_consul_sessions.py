@@ -4,8 +4,9 @@ import asyncio
 
 import pytest
 
-from artemis import backup, snapshot
+from artemis import snapshot
 from artemis.api.config.settings import HttpSettings
+from artemis.cluster import backup
 from artemis.leases.overload import ReportOverload
 from tests.support.consul_keys import Consul
 from tests.support.coordination import Caller

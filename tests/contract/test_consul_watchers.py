@@ -11,12 +11,12 @@ from typing import NamedTuple
 import orjson
 import pytest
 
+from artemis.access.tokens import ExtendedToken, PutExtendedToken
 from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.http import response_cache
 from artemis.api.protocols.consul import queries, service_names
 from artemis.api.protocols.consul.rows import Rows
 from artemis.api.service.discovery import rounds
-from artemis.auth.tokens import ExtendedToken, PutExtendedToken
 from tests.support.http import Api, snake_instance
 from tests.support.linked_node import at, three_regions
 from tests.support.linked_regions import WarpingLoop

@@ -6,8 +6,8 @@ import pytest
 
 from artemis.api.config.settings import HttpSettings
 from artemis.catalog.commands import Quota, SetQuota
+from artemis.consul import index
 from artemis.errors import Unavailable
-from artemis.nodes import index
 from artemis.part import StateLimits
 from tests.support.access import Site, bearer
 from tests.support.audit import audited, lines

@@ -2,7 +2,7 @@
 
 import pytest
 
-from artemis.api.service.events.conversion import instance_row, removal_row
+from artemis.api.service.history.conversion import instance_row, removal_row
 from tests.support.console import Console
 from tests.support.http import pull_out
 from tests.support.linked_node import LinkedNode, at

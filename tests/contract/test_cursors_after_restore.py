@@ -6,9 +6,10 @@ import asyncio
 
 import pytest
 
-from artemis import backup, snapshot
+from artemis import snapshot
 from artemis.api.config.settings import HttpSettings
 from artemis.catalog.commands import Renew
+from artemis.cluster import backup
 from tests.support.http import Api, snake_instance, snake_key
 from tests.support.loopback import EPOCH_MS, LoopbackCluster
 from tests.support.replica import Replica, instance

@@ -33,10 +33,10 @@ from artemis.api.protocols.dns.node_client import NodeClient
 from artemis.api.protocols.dns.process import DnsProcess
 from artemis.api.protocols.dns.wire import HEADER_BYTES, empty_response
 from artemis.api.service.discovery.filters import DiscoveryFilters
-from artemis.management.edits import Begin, Manage
-from artemis.management.model import Author, Target
-from artemis.members import Announce
+from artemis.cluster.members import Announce
 from artemis.model import Member
+from artemis.traffic.edits import Begin, Manage
+from artemis.traffic.model import Author, Target
 from tests.support.examples import examples
 from tests.support.linked_node import at, in_failover
 from tests.support.loopback import LoopbackCluster

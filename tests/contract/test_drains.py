@@ -7,9 +7,9 @@ from hypothesis import strategies as st
 from artemis import snapshot
 from artemis.api.service.traffic import pull_outs
 from artemis.client import Machine
-from artemis.management.edits import Begin, End, Manage
-from artemis.management.model import PULL_OUT, Author, Target
-from artemis.upgrade_hold import PREVIOUS_FORMAT
+from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT
+from artemis.traffic.edits import Begin, End, Manage
+from artemis.traffic.model import PULL_OUT, Author, Target
 from tests.support.applying import Site
 from tests.support.console import Console
 from tests.support.examples import examples

@@ -10,12 +10,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from artemis.api.cli.apply.run import cluster_error
-from artemis.api.cli.commands.status import is_tls_failure
-from artemis.api.cli.output import EXIT_USAGE, to_command_error
 from artemis.api.config.settings import CheckSettings, HttpSettings
 from artemis.api.http.errors import cause_headers
-from artemis.api.mirror.leadership import is_lock_unsupported
+from artemis.api.programs.cli.apply.run import cluster_error
+from artemis.api.programs.cli.commands.status import is_tls_failure
+from artemis.api.programs.cli.output import EXIT_USAGE, to_command_error
+from artemis.api.programs.mirror.leadership import is_lock_unsupported
 from artemis.api.server.statuses import TLS_REQUIRED
 from artemis.client import ArtemisClient, ArtemisError, InvalidInput, RetryPolicy, Unavailable, error_messages
 from tests.simulation.harness.directed import engine_of, new_cluster, settle

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from artemis.management import forgotten, retention
+from artemis.traffic import forgotten, retention
 from tests.support.linked_node import LinkedNode, at
 from tests.support.recorded import RecordingMember
 

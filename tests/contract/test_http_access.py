@@ -6,13 +6,13 @@ import re
 
 import pytest
 
+from artemis.access.tokens import PERMISSIONS, PREFIX_PERMISSIONS, Permission
 from artemis.api.config.addresses import Address, IpNetwork
 from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.http.routing import SocketRoute, walk
 from artemis.api.protocols.common.deployment import Deployment
 from artemis.api.service.access import auth, authenticator
-from artemis.api.service.reports.health import HealthFinding
-from artemis.auth.tokens import PERMISSIONS, PREFIX_PERMISSIONS, Permission
+from artemis.api.service.findings import HealthFinding
 from tests.support.access import LAN, REGISTER, SERVICES, STRANGER, WRITES, Site, bearer
 from tests.support.http import camel_instance, snake_instance
 

@@ -8,7 +8,7 @@ import pytest
 
 from artemis.api.config.settings import AccessSettings
 from artemis.api.service.checks.results import ProbeResult
-from artemis.health.commands import CheckResult, Report
+from artemis.checks.commands import CheckResult, Report
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
 from tests.support.checked_api import checked_api

@@ -12,8 +12,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from artemis.api.config.addresses import Address
 from artemis.api.config.settings import HttpSettings
 from artemis.api.protocols.admin.probes import SAMPLE_BATCH_SIZE, render_metrics
+from artemis.cluster.members import Announce
 from artemis.consensus.status import NO_LEADER
-from artemis.members import Announce
 from artemis.model import Member
 from tests.support.http import Api, camel_instance
 from tests.support.loopback import LoopbackCluster

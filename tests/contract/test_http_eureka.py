@@ -16,7 +16,7 @@ from artemis.api.config.settings import HttpSettings
 from artemis.api.http import cache
 from artemis.api.protocols.eureka import xml
 from artemis.catalog.commands import Renew
-from artemis.members import Announce
+from artemis.cluster.members import Announce
 from artemis.model import Member
 from artemis.part import StateLimits
 from tests.support.eureka import ID, INSTANCE, ORDERS, listed, register

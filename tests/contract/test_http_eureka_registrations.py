@@ -8,7 +8,7 @@ import pytest
 from artemis import snapshot
 from artemis.api.config.settings import CheckSettings, HttpSettings
 from artemis.api.service.slicing import INSTANCE_BYTES, weight
-from artemis.health.commands import CheckResult, Report
+from artemis.checks.commands import CheckResult, Report
 from tests.support import old_logs
 from tests.support.eureka import ID, INSTANCE, ORDERS, listed, register
 from tests.support.http import Api, pull_out, snake_instance

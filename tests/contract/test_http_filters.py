@@ -9,8 +9,8 @@ from importlib.metadata import EntryPoint
 
 import pytest
 
-from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
+from artemis.api.node.app import create_app
 from artemis.api.service.discovery import filters
 from artemis.api.service.discovery.filters import Filter
 from artemis.model import Instance

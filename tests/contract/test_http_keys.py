@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from artemis.api.service.coordination import limits
+from artemis.api.common.coordination import limits
 from artemis.coordination.commands import SetCoordinationQuota
 from artemis.coordination.model import CoordinationQuota
 from artemis.part import StateLimits

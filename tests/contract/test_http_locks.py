@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from artemis.api.service.coordination import limits
+from artemis.api.common.coordination import limits
 from jepsen_lite.waiting import until_async
 from tests.support.coordination import Caller, encoded, succeeded
 from tests.support.http import Api

@@ -12,9 +12,9 @@ from starlette.middleware.gzip import GZipMiddleware
 from starlette.responses import JSONResponse
 from starlette.routing import Match, Mount, Route, Router, WebSocketRoute
 
-from artemis.api import app as assembly
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http.routing import ProtectedRoute, SocketRoute, walk
+from artemis.api.node import app as assembly
 from artemis.api.service.operations import Operation
 from tests.support.access import REGISTER, Site, bearer
 from tests.support.http import Api, camel_instance

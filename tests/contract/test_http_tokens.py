@@ -13,13 +13,13 @@ import httpx
 import pytest
 from starlette.types import Message, Receive, Scope, Send
 
+from artemis.access.tokens import DeleteToken
 from artemis.api.http.auth import authorize
 from artemis.api.server.request_age import ELAPSED
 from artemis.api.service import operations
 from artemis.api.service.access import authenticator, guard
 from artemis.api.service.access.auth import OWN_FILE, own_token
 from artemis.api.service.access.authenticator import DAY_MS
-from artemis.auth.tokens import DeleteToken
 from jepsen_lite.waiting import until_async
 from tests.support.access import REGISTER, SERVICES, STRANGER, Site, bearer
 from tests.support.http import ADMIN, NOW_MS, Api, camel_instance

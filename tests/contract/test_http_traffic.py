@@ -7,13 +7,13 @@ from urllib.parse import urlencode
 
 import pytest
 
-from artemis.api.cli import tools
-from artemis.api.cli.commands import history, listeners, traffic
 from artemis.api.config.settings import HttpSettings
+from artemis.api.programs.cli import tools
+from artemis.api.programs.cli.commands import history, listeners, traffic
 from artemis.api.protocols.admin import reports, watchers
 from artemis.api.protocols.admin import traffic as traffic_routes
-from artemis.management import sweep
 from artemis.part import StateLimits
+from artemis.traffic import sweep
 from tests.support.http import NOW_MS, Api, pull_out, snake_instance
 from tests.support.loopback import LoopbackCluster
 from tests.support.traffic import ANN, done, listed

@@ -11,10 +11,10 @@ from typing import Any
 import httpx
 import pytest
 
-from artemis.api.service.errors import Rejected
+from artemis.api.common.errors import Rejected
 from artemis.api.service.traffic.edit_limits import check_cost
-from artemis.management.edits import DeleteLogical, Edit, Manage, PutGroup, PutLink, PutLogical, PutRule, PutTags
-from artemis.management.model import Author, GroupKey
+from artemis.traffic.edits import DeleteLogical, Edit, Manage, PutGroup, PutLink, PutLogical, PutRule, PutTags
+from artemis.traffic.model import Author, GroupKey
 from tests.support.http import Api
 from tests.support.loopback import LoopbackCluster
 from tests.support.replica import Replica, instance, register

@@ -11,11 +11,11 @@ import yaml
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from artemis.api.common.endpoints import _NAME
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http import cache, response_cache
 from artemis.api.protocols.common import selection
 from artemis.api.protocols.views import envoy
-from artemis.api.service.endpoints import _NAME
 from tests.support.examples import examples
 from tests.support.hostile import HOSTILE
 from tests.support.http import Api, pull_out, snake_instance

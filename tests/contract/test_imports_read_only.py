@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from artemis.api.service.native.eureka import DEFAULT_CLASS
+from artemis.api.common.foreign.eureka import DEFAULT_CLASS
 from tests.support.http import camel_instance, pull_out, snake_instance, snake_key
 from tests.support.linked_node import SETTINGS, in_failover
 

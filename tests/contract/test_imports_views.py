@@ -5,8 +5,8 @@ from collections import Counter
 
 import pytest
 
+from artemis.api.common.foreign.eureka import EurekaFields, PortInfo, data_center
 from artemis.api.http import response_cache
-from artemis.api.service.native.eureka import EurekaFields, PortInfo, data_center
 from artemis.part import StateLimits
 from artemis.regions.commands import DeleteImport, RemotePut
 from artemis.regions.imports import STALE_AFTER_MS

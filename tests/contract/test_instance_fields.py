@@ -11,13 +11,14 @@ import httpx
 import pytest
 from msgspec.structs import asdict
 
-from artemis import backup, snapshot
-from artemis.api.cli.removals import instances as removals
+from artemis import snapshot
+from artemis.api.common.text import camel
 from artemis.api.config.settings import HttpSettings
-from artemis.api.mirror.registry import Registry as Mirror
-from artemis.api.mirror.registry import Write, instance_of
-from artemis.api.service.text import camel
+from artemis.api.programs.cli.removals import instances as removals
+from artemis.api.programs.mirror.registry import Registry as Mirror
+from artemis.api.programs.mirror.registry import Write, instance_of
 from artemis.client import AsyncArtemisClient, Instance
+from artemis.cluster import backup
 from tests.support.applying import Site, write
 from tests.support.backups import saved
 from tests.support.http import ADMIN, Api

@@ -12,10 +12,10 @@ import trustme
 from cryptography.hazmat.primitives.asymmetric import rsa
 from jwt.algorithms import RSAAlgorithm
 
+from artemis.access.issuers import SetIssuerKeys
+from artemis.api.common.access.jwks import parse_jwks
 from artemis.api.service.access import authenticator
-from artemis.api.service.identity import refresh
-from artemis.api.service.identity.jwks import parse_jwks
-from artemis.auth.issuers import SetIssuerKeys
+from artemis.api.service.access.admin import refresh
 from jepsen_lite.waiting import until_async
 from tests.support.identity import DISCOVERY, Company, Provider, jwk, sign
 from tests.support.sockets import play

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from jwt import api_jws
 from jwt.utils import base64url_encode
 
+from artemis.api.common.errors import Unauthenticated
 from artemis.api.service.access import jwts
 from artemis.api.service.access.authenticator import DAY_MS
-from artemis.api.service.errors import Unauthenticated
 from tests.support.access import bearer
 from tests.support.http import NOW_MS, snake_instance
 from tests.support.identity import Company, jwk, private_key, sign

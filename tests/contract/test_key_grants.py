@@ -6,7 +6,7 @@ import pytest
 
 from artemis import snapshot
 from artemis.client import KeyChanges, KeyState
-from artemis.upgrade_hold import PREVIOUS_FORMAT
+from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT
 from tests.support.access import bearer
 from tests.support.applying import Site
 from tests.support.identity import Company

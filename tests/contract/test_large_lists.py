@@ -14,9 +14,9 @@ import orjson
 import pytest
 import uvloop
 
-from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http import compression
+from artemis.api.node.app import create_app
 from artemis.api.protocols.eureka.applications import Applications
 from jepsen_lite.waiting import until_async
 from tests.support.http import NOW_MS, Api, snake_instance, snake_key

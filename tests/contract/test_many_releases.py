@@ -5,9 +5,9 @@ from msgspec.structs import replace
 
 from artemis.api.service.traffic import former_groups
 from artemis.api.service.traffic.former_groups import KEPT_MAX
-from artemis.management.edits import Begin, End, Manage, PutLink, PutMembers, PutTags
-from artemis.management.model import GroupKey
-from artemis.weights import CANARY
+from artemis.traffic.edits import Begin, End, Manage, PutLink, PutMembers, PutTags
+from artemis.traffic.model import GroupKey
+from artemis.traffic.weights import CANARY
 from tests.support import old_logs
 from tests.support.life_cycles import ARTEMIS, JAVA, weigh
 from tests.support.linked_node import SETTINGS, LinkedNode, at

@@ -6,7 +6,7 @@ import httpx
 import pytest
 
 from artemis.client import BelowMinimum, InvalidInput, Machine, Unavailable, traffic
-from artemis.upgrade_hold import PREVIOUS_FORMAT
+from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT
 from tests.support import linked_node
 from tests.support.applying import Site
 from tests.support.http import ADMIN

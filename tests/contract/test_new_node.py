@@ -2,9 +2,9 @@
 
 import pytest
 
+from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT
 from artemis.errors import Unavailable
 from artemis.registry import Registry
-from artemis.upgrade_hold import PREVIOUS_FORMAT
 from tests.support.consul_agent import SETTINGS, WEB, A
 from tests.support.eureka import INSTANCE, ORDERS
 from tests.support.http import Api, snake_instance

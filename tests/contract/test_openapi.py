@@ -21,7 +21,7 @@ from starlette.routing import Route
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http.routing import walk
-from artemis.nodes.model import EditNode
+from artemis.consul.model import EditNode
 from artemis.transactions import Transaction
 from tests.support.checked_api import checked_api
 from tests.support.examples import examples

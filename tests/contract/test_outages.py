@@ -4,12 +4,12 @@ from urllib.parse import urlencode
 
 import pytest
 
+from artemis.api.common.text import outage_kind
 from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.console import outages as console_outages
 from artemis.api.console.events import iso_time
 from artemis.api.console.viewer import COOKIE
-from artemis.api.service.events import search
-from artemis.api.service.text import outage_kind
+from artemis.api.service.history import search
 from tests.support.console import HOSTILE, Console, Elements, assert_command_exists
 from tests.support.http import ADMIN, NOW_MS, Api, pull_out
 from tests.support.linked_node import at, three_regions

@@ -10,33 +10,33 @@ from random import Random
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from artemis import ownership
+from artemis.access import issuers, tokens
+from artemis.access.issuers import Issuer, PutIssuer
+from artemis.access.tokens import PutToken, Token
 from artemis.api.service.reports import quotas
 from artemis.api.service.reports.cluster_limits import cluster_limits, quota_warnings
 from artemis.api.service.traffic import edit_limits
-from artemis.auth import issuers, tokens
-from artemis.auth.issuers import Issuer, PutIssuer
-from artemis.auth.tokens import PutToken, Token
+from artemis.apply import ownership
+from artemis.apply.ownership import ObjectRef, SetEntry, UpdateSet
 from artemis.catalog.commands import Quota, SetQuota
+from artemis.checks import part as health
+from artemis.checks.definitions import CheckDefinition
+from artemis.consul.model import EditNode, NodeCheck
+from artemis.consul.registrations import CatalogNode, Check
 from artemis.coordination import primaries
 from artemis.coordination.commands import SetCoordinationQuota, SetElection
 from artemis.coordination.model import CoordinationQuota
-from artemis.health import part as health
-from artemis.health.definitions import CheckDefinition
 from artemis.keys.model import PutKey, WriteKeys
-from artemis.management import part as management
-from artemis.management.edits import Begin, PutLogical
-from artemis.management.model import Target
-from artemis.nodes.model import EditNode, NodeCheck
-from artemis.nodes.registrations import CatalogNode, Check
 from artemis.outcomes import Refused
-from artemis.ownership import ObjectRef, SetEntry, UpdateSet
 from artemis.regions import commands as regions
 from artemis.regions import failover
 from artemis.regions.commands import PutImport, SetFailover
 from artemis.teams import model as teams
 from artemis.teams.model import Team
 from artemis.teams.part import EditTeams
+from artemis.traffic import part as management
+from artemis.traffic.edits import Begin, PutLogical
+from artemis.traffic.model import Target
 from artemis.transactions import Transaction
 from tests.support.life_cycles import ARTEMIS, manage, together
 from tests.support.paths import ROOT

@@ -15,6 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from artemis.access.scopes import ServiceScope
 from artemis.api.config.settings import AccessSettings
 from artemis.api.console.actions import ACTIONS
 from artemis.api.console.pages import PAGES
@@ -24,7 +25,6 @@ from artemis.api.http.routing import SocketRoute, walk
 from artemis.api.service.access.read_limits import has_narrowed
 from artemis.api.service.coordination import sessions
 from artemis.api.service.operations import Operation
-from artemis.auth.scopes import ServiceScope
 from artemis.regions.commands import Confirmation, ImportBatch
 from tests.releases import reads
 from tests.support.http import NOW_MS, snake_instance, snake_key

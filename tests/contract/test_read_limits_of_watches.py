@@ -9,15 +9,15 @@ import pytest
 from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
-from artemis.api.cli import tools
+from artemis.access.tokens import PutToken, Token
 from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.http.routing import SocketRoute, walk
+from artemis.api.programs.cli import tools
 from artemis.api.protocols.xds.resources import CLUSTER, ENDPOINTS
 from artemis.api.service.access.authenticator import digest_of
-from artemis.auth.tokens import PutToken, Token
 from artemis.client import AsyncArtemisClient, NoInstance, Refused
 from artemis.client.discovery import service_cache
-from artemis.members import Announce
+from artemis.cluster.members import Announce
 from artemis.model import Member
 from jepsen_lite.waiting import until_async
 from tests.support.access import bearer

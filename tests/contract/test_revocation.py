@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed
 
+from artemis.access.tokens import DeleteToken, PrefixToken, PutPrefixToken, PutToken, Token
 from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.http.routing import SocketRoute, walk
 from artemis.api.service import operations
@@ -22,7 +23,6 @@ from artemis.api.service.access import guard
 from artemis.api.service.access.authenticator import digest_of
 from artemis.api.service.coordination import operations as coordination
 from artemis.api.service.regions.service import EXPORT_PREFIX
-from artemis.auth.tokens import DeleteToken, PrefixToken, PutPrefixToken, PutToken, Token
 from jepsen_lite.waiting import until_async
 from tests.support.http import NOW_MS, Api, camel_instance
 from tests.support.loopback import LoopbackCluster

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from artemis.api.cli.commands.status import MEMBER_TIMEOUT_S, judge
 from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.jobs.supervisor import ChildState
+from artemis.api.programs.cli.commands.status import MEMBER_TIMEOUT_S, judge
 from artemis.api.protocols.common.deployment import of_http_settings
 from artemis.api.service.reports import service_health
 from artemis.catalog.commands import Register, Registration

@@ -11,14 +11,14 @@ from random import Random
 
 import pytest
 
-from artemis import backup
+from artemis.api.common.teams.validation import parse_share
+from artemis.api.common.text import share_text
 from artemis.api.service.teams import usage
-from artemis.api.service.teams.validation import parse_share
-from artemis.api.service.text import share_text
 from artemis.catalog.commands import Quota, SetQuota
+from artemis.cluster import backup
+from artemis.consul import part as nodes
 from artemis.coordination.commands import SetCoordinationQuota
 from artemis.coordination.model import CoordinationQuota
-from artemis.nodes import part as nodes
 from artemis.teams import model
 from artemis.teams.part import EditTeams
 from artemis.transactions import Transaction

@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from artemis import snapshot
+from artemis.access.tokens import ExtendedToken, PutExtendedToken, UseTokens
+from artemis.api.service.access.admin.tokens import FORMER_SECRETS_MAX
 from artemis.api.service.access.authenticator import DAY_MS
 from artemis.api.service.context import CallContext, Deadline
-from artemis.api.service.identity.tokens import FORMER_SECRETS_MAX
-from artemis.auth.tokens import ExtendedToken, PutExtendedToken, UseTokens
 from tests.support.identity import Company
 from tests.support.replica import frozen_bytes
 

@@ -3,10 +3,10 @@
 import pytest
 
 from artemis import snapshot
-from artemis.api.service.times import prose_time
+from artemis.api.common.times import prose_time
 from artemis.commands import Entry
+from artemis.leases.wall_times import MARKS_MAX
 from artemis.registry import Registry
-from artemis.wall_times import MARKS_MAX
 from tests.support import loopback
 from tests.support.console import Console
 from tests.support.replica import frozen_bytes

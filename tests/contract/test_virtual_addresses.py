@@ -4,8 +4,8 @@ import json
 
 import pytest
 
+from artemis.api.common.endpoints import endpoint_of
 from artemis.api.config.settings import AccessSettings, HttpSettings
-from artemis.api.service.endpoints import endpoint_of
 from artemis.model import Instance
 from tests.support.eureka import INSTANCE, listed, register
 from tests.support.http import ADMIN, Api, snake_instance

@@ -10,10 +10,10 @@ import httpx
 import orjson
 import pytest
 
+from artemis.access.tokens import DeleteToken, PutToken, Token
 from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.protocols.watch import http_stream
 from artemis.api.service.access.authenticator import digest_of
-from artemis.auth.tokens import DeleteToken, PutToken, Token
 from artemis.catalog.commands import Register, Registration
 from artemis.model import Instance
 from artemis.part import StateLimits

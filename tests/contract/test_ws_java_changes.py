@@ -14,7 +14,7 @@ from websockets.frames import CloseCode
 from artemis.api.config.settings import HttpSettings, PushSettings
 from artemis.api.http import sockets
 from artemis.api.protocols.artemis.push import reloads
-from artemis.health.commands import CheckedRegistration, RegisterChecked, ReportTtl, TtlResult
+from artemis.checks.commands import CheckedRegistration, RegisterChecked, ReportTtl, TtlResult
 from artemis.part import StateLimits
 from jepsen_lite.waiting import until_async
 from tests.support.checks import TTL

@@ -10,9 +10,9 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 
-from artemis.api.cli import tools
 from artemis.api.config.addresses import Address
 from artemis.api.config.settings import AccessSettings, HttpSettings
+from artemis.api.programs.cli import tools
 from artemis.api.protocols.xds import alternatives, process, publisher, server, service, streams
 from artemis.api.protocols.xds.messages import NAMES_MAX, SERVICE_CONFIG_KEY, TOKEN_KEY, TlsSettings
 from artemis.api.protocols.xds.resources import CLUSTER, ENDPOINTS, LISTENER

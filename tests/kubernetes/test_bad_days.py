@@ -1,6 +1,6 @@
 """Real sync processes, kubectl and controllers.
 
-``tests/unit/api/kubernetes/test_kubernetes_faults.py`` has the other faults."""
+``tests/unit/api/programs/kubernetes/test_kubernetes_faults.py`` has the other faults."""
 
 import json
 

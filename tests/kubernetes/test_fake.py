@@ -8,12 +8,12 @@ from lightkube.resources.core_v1 import Service
 from lightkube.resources.discovery_v1 import EndpointSlice
 from msgspec.structs import replace
 
-from artemis.api.kubernetes import kubeconfig
-from artemis.api.kubernetes.api_server import ApiError, ApiServer
-from artemis.api.kubernetes.ownership import foreign_managers
-from artemis.api.kubernetes.services import desired_service
-from artemis.api.kubernetes.settings import ExportRule, Settings
-from artemis.api.kubernetes.slices import endpoints_of, plan_slices
+from artemis.api.programs.kubernetes import kubeconfig
+from artemis.api.programs.kubernetes.api_server import ApiError, ApiServer
+from artemis.api.programs.kubernetes.ownership import foreign_managers
+from artemis.api.programs.kubernetes.services import desired_service
+from artemis.api.programs.kubernetes.settings import ExportRule, Settings
+from artemis.api.programs.kubernetes.slices import endpoints_of, plan_slices
 from artemis.client import Instance
 from tests.support.fake_kubernetes import Connection, FakeKubernetes
 from tools.control_plane import ControlPlane

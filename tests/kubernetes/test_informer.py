@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from artemis.api.kubernetes import api_server
-from artemis.api.kubernetes import informer as informers
+from artemis.api.programs.kubernetes import api_server
+from artemis.api.programs.kubernetes import informer as informers
 from jepsen_lite.waiting import until_async
 from tests.kubernetes.watching import assert_a_deletion_is_found_after_a_watch_from, following
 

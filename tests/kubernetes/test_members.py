@@ -13,10 +13,10 @@ import dns.query
 import httpx
 import pytest
 
-from artemis.api.cli.authority import CertificateAuthority
+from artemis.api.programs.cli.authority import CertificateAuthority
 from artemis.api.protocols.admin.status import VERSION
+from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT
 from artemis.commands import LOG_FORMAT
-from artemis.upgrade_hold import PREVIOUS_FORMAT
 from jepsen_lite.waiting import until
 from tests.kubernetes import kubelet as pods
 from tests.kubernetes.helm import helm, refusal, released_configs, succeeds

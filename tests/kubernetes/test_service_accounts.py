@@ -2,7 +2,7 @@
 
 import pytest
 
-from artemis.api.cli import tools
+from artemis.api.programs.cli import tools
 from artemis.client import Actor, ArtemisClient, Instance, Refused
 from jepsen_lite.cluster import Cluster
 

@@ -6,9 +6,9 @@ import shutil
 import pytest
 import yaml
 
-from artemis.api.cli.authority import CertificateAuthority
 from artemis.api.config.sources import load
 from artemis.api.config.tls import load_certificates
+from artemis.api.programs.cli.authority import CertificateAuthority
 from tests.kubernetes.helm import EVERYTHING, SYNC, refusal, rendered, succeeds, template
 from tests.kubernetes.kubelet import environment_of
 from tests.support.programs import snippets

@@ -11,8 +11,8 @@ import pytest
 
 from artemis.api.config.sources import load
 from artemis.api.config.table import ConfigError
-from artemis.api.kubernetes import cli
-from artemis.api.kubernetes.settings import ExportRule
+from artemis.api.programs.kubernetes import cli
+from artemis.api.programs.kubernetes.settings import ExportRule
 from artemis.client.connection.nodes import NodeSelector
 from artemis.errors import InvalidInput
 from tests.kubernetes.helm import SYNC, rendered, template

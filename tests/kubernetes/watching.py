@@ -6,10 +6,10 @@ from contextlib import asynccontextmanager
 import httpx2
 from lightkube.resources.core_v1 import Service
 
-from artemis.api.kubernetes import informer as informers
-from artemis.api.kubernetes import kubeconfig
-from artemis.api.kubernetes.api_server import ApiServer
-from artemis.api.kubernetes.status import Status
+from artemis.api.programs.kubernetes import informer as informers
+from artemis.api.programs.kubernetes import kubeconfig
+from artemis.api.programs.kubernetes.api_server import ApiServer
+from artemis.api.programs.kubernetes.status import Status
 from jepsen_lite.waiting import until_async
 
 

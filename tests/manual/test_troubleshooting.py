@@ -6,7 +6,7 @@ import re
 
 import yaml
 
-from artemis.api.service.text import region_warnings
+from artemis.api.common.text import region_warnings
 from tests.support.paths import ROOT
 
 PAGE = "docs/troubleshooting.md"

@@ -19,8 +19,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from artemis.api.cli.authority import CertificateAuthority
 from artemis.api.config.settings import HttpSettings
+from artemis.api.programs.cli.authority import CertificateAuthority
 from tests.differential.eureka.registrations import MY_CLASS, encode
 from tests.support.examples import examples
 from tests.support.http import Api

@@ -5,15 +5,15 @@ from random import Random
 import pytest
 
 from artemis import snapshot
+from artemis.checks.commands import CheckedRegistration, RegisterChecked, ReportTtl, TtlResult
+from artemis.checks.definitions import CheckDefinition
+from artemis.consul.model import CheckReport, EditNode, NodeCheck, ReportChecks
+from artemis.consul.registrations import Check
 from artemis.coordination import locks
 from artemis.coordination.commands import Acquire, CloseSession, Detach, MovePrimary, OpenSession, Release, Revoke
-from artemis.health.commands import CheckedRegistration, RegisterChecked, ReportTtl, TtlResult
-from artemis.health.definitions import CheckDefinition
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
-from artemis.management.model import Target
-from artemis.nodes.model import CheckReport, EditNode, NodeCheck, ReportChecks
-from artemis.nodes.registrations import Check
+from artemis.traffic.model import Target
 from artemis.transactions import Transaction
 from tests.support.checks import CheckedReplica
 from tests.support.regions import bring_back, pull_out

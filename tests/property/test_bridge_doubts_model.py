@@ -10,10 +10,10 @@ from random import Random
 
 import pytest
 
-from artemis.api.bridge import bridge
-from artemis.api.bridge.adapter import SourceError
-from artemis.api.bridge.consul import keys
-from artemis.api.mirror.backoff import Backoff
+from artemis.api.programs.bridge import bridge
+from artemis.api.programs.bridge.adapter import SourceError
+from artemis.api.programs.bridge.consul import keys
+from artemis.api.programs.mirror.backoff import Backoff
 from jepsen_lite.waiting import until_async
 from tests.support.bridge import bridged
 from tests.support.consuls import MockConsul, MockNewerConsul

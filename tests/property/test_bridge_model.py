@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 
-from artemis.api.bridge import bridge, outbound
-from artemis.api.bridge.adapter import MARKER
-from artemis.api.mirror.backoff import Backoff
+from artemis.api.programs.bridge import bridge, outbound
+from artemis.api.programs.bridge.adapter import MARKER
+from artemis.api.programs.mirror.backoff import Backoff
 from jepsen_lite.waiting import until_async
 from tests.support.bridge import bridged
 from tests.support.old_registries import MockEureka, MockJava

@@ -12,8 +12,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from artemis import backup, snapshot
+from artemis import snapshot
 from artemis.catalog.commands import Register, Renew, Unregister
+from artemis.cluster import backup
 from artemis.commands import Proposal
 from artemis.coordination.commands import (
     Acquire,
@@ -30,10 +31,10 @@ from artemis.coordination.commands import (
 from artemis.coordination.model import CoordinationQuota
 from artemis.keys.model import DeleteKey, DeletePrefix, KeyHasRevision, PutKey, WriteKeys
 from artemis.leases.table import LEASE_STAMP_ERROR_MS
-from artemis.management.edits import Begin, End, Manage
-from artemis.management.model import Author, Target
 from artemis.outcomes import Aborted, Refused, SessionOpened, Transacted
 from artemis.registry import Registry
+from artemis.traffic.edits import Begin, End, Manage
+from artemis.traffic.model import Author, Target
 from artemis.transactions import Transaction
 from tests.support.examples import examples
 from tests.support.replica import NO_LIMIT_MS, frozen_bytes, instance, register, through_bytes, unregister

@@ -8,13 +8,13 @@ from artemis import snapshot
 from artemis.api.service.traffic import effects
 from artemis.api.service.traffic.coverage import Coverage
 from artemis.catalog.part import Catalog
-from artemis.health.commands import CheckedRegistration, RegisterChecked
+from artemis.catalog.worker_ids import worker_instance, worker_prefix
+from artemis.checks.commands import CheckedRegistration, RegisterChecked
 from artemis.leases.overload import ReportOverload
-from artemis.management import sweep
-from artemis.management.edits import Manage, ManageWithMinimum, PutLogical
-from artemis.management.model import Author, Target
 from artemis.model import NativeRegistration
-from artemis.worker_ids import worker_instance, worker_prefix
+from artemis.traffic import sweep
+from artemis.traffic.edits import Manage, ManageWithMinimum, PutLogical
+from artemis.traffic.model import Author, Target
 from tests.support.checks import TCP
 from tests.support.operating import ANN, Lab, member, succeeded
 from tests.support.regions import bring_back, pull_out

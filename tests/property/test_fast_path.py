@@ -11,9 +11,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from artemis.access.tokens import DeleteToken, PutToken, Token
 from artemis.api.config.settings import AccessSettings
 from artemis.api.service.access.authenticator import USES_SECONDS, digest_of
-from artemis.auth.tokens import DeleteToken, PutToken, Token
 from artemis.model import key_of
 from tests.support.examples import examples
 from tests.support.open_connections import LOOKUP, Server, get, heartbeat

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from prometheus_client import CollectorRegistry
 from uvicorn.server import ServerState
 
-from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
+from artemis.api.node.app import create_app
 from artemis.api.server.header_cache import CACHED_HEAD_BYTES_MAX, ParsedHeaderCache
 from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.lifecycle import uvicorn_config

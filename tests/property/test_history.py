@@ -6,15 +6,15 @@ from collections import Counter, defaultdict
 import pytest
 from msgspec.structs import replace
 
+from artemis.access.scopes import ServiceScope
 from artemis.api.service.discovery.routing import RoutingTable
-from artemis.api.service.events import model, schema
-from artemis.api.service.events.chart import PERIODS
-from artemis.auth.scopes import ServiceScope
+from artemis.api.service.history import model, schema
+from artemis.api.service.history.chart import PERIODS
 from artemis.changes import ALL_SOURCES, InstanceChange
 from artemis.commands import decode_entry
-from artemis.management import sweep
 from artemis.part import StateLimits
 from artemis.registry import Registry
+from artemis.traffic import sweep
 from tests.support.disturbed_members import SERVICES, DisturbedMembers
 
 EVERYTHING = {"optional_categories": model.Flag.KEYS | model.Flag.TOKENS | model.Flag.PRIMARIES, "key_prefixes": ("",)}

@@ -15,20 +15,20 @@ from artemis import formats, snapshot
 from artemis.api.service.discovery.routing import RoutingTable
 from artemis.catalog.commands import Renew, UnregisterCrashed
 from artemis.catalog.part import Catalog
+from artemis.catalog.worker_ids import WORKER_OF, worker_prefix
 from artemis.changes import InstanceChange
+from artemis.checks.commands import CheckedRegistration, RegisterChecked, ReportTtl, TtlResult
+from artemis.consul.model import Description, EditNode, NodeCheck
+from artemis.consul.registrations import CatalogNode, Check
 from artemis.coordination.commands import SetElection
-from artemis.health.commands import CheckedRegistration, RegisterChecked, ReportTtl, TtlResult
-from artemis.interruptions import RETENTION_MS
 from artemis.leases.overload import ReportOverload
-from artemis.losses import DismissLosses
-from artemis.management import sweep
-from artemis.management.model import Target
 from artemis.model import InstanceKey, NativeRegistration
-from artemis.nodes.model import Description, EditNode, NodeCheck
-from artemis.nodes.registrations import CatalogNode, Check
+from artemis.outages.interruptions import RETENTION_MS
+from artemis.outages.losses import DismissLosses
 from artemis.part import StateLimits
+from artemis.traffic import sweep
+from artemis.traffic.model import Target
 from artemis.transactions import Transaction
-from artemis.worker_ids import WORKER_OF, worker_prefix
 from tests.support.checks import TTL
 from tests.support.http import NOW_MS
 from tests.support.regions import ImportingReplica, bring_back, delete, pull_out, put

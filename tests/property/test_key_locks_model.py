@@ -13,15 +13,15 @@ from hypothesis import strategies as st
 
 from artemis import snapshot
 from artemis.catalog.commands import Renew, Unregister
+from artemis.checks.commands import CheckedRegistration, RegisterChecked
 from artemis.commands import Proposal
+from artemis.consul.model import DeleteNode, EditNode, NodeCheck
+from artemis.consul.registrations import CatalogNode, Check, Registration, Service
 from artemis.coordination.commands import CloseSession, OpenSession
 from artemis.coordination.model import CheckTie, SessionTerms
-from artemis.health.commands import CheckedRegistration, RegisterChecked
 from artemis.keys import tombstones
 from artemis.keys.model import ApplyVerbs, DeletePrefix, KeyVerb, PutKey, WriteKeys
 from artemis.leases.table import LEASE_STAMP_ERROR_MS
-from artemis.nodes.model import DeleteNode, EditNode, NodeCheck
-from artemis.nodes.registrations import CatalogNode, Check, Registration, Service
 from artemis.outcomes import Aborted, Transacted
 from artemis.registry import Registry
 from artemis.transactions import Transaction

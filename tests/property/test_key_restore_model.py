@@ -10,8 +10,8 @@ import pytest
 
 from artemis import snapshot
 from artemis.commands import Proposal
-from artemis.key_versions import KeyVersionSettings, RestoreKeys, SetKeyVersions, UndoKeys
 from artemis.keys import gaps
+from artemis.keys.versions import KeyVersionSettings, RestoreKeys, SetKeyVersions, UndoKeys
 from artemis.outcomes import KeysRestored, KeysReverted
 from tests.support.applying import Site
 from tests.support.coordination import encoded

@@ -7,15 +7,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from artemis import backup, key_versions, snapshot
-from artemis.auth.actor import Actor
+from artemis import snapshot
+from artemis.access.actor import Actor
+from artemis.cluster import backup
+from artemis.common.sorted_names import SortedNames
 from artemis.coordination.commands import CloseSession, OpenSession, SetCoordinationQuota
 from artemis.coordination.model import CoordinationQuota
-from artemis.key_versions import KeyVersionSettings, PurgeKey, SetKeyVersions, UndoKeys
 from artemis.keys import gaps, version_table
+from artemis.keys import versions as key_versions
 from artemis.keys.model import ApplyVerbs, DeleteKey, DeletePrefix, KeyVerb, PutKey, WriteKeys
+from artemis.keys.versions import KeyVersionSettings, PurgeKey, SetKeyVersions, UndoKeys
 from artemis.outcomes import KeysReverted, Refused
-from artemis.sorted_names import SortedNames
 from artemis.transactions import Transaction
 from tests.support.backups import saved
 from tests.support.http import NOW_MS

@@ -12,7 +12,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from artemis.api.config.settings import HttpSettings
-from artemis.management import sweep
+from artemis.traffic import sweep
 from tests.support.examples import examples
 from tests.support.http import Api
 from tests.support.loopback import LoopbackCluster

@@ -5,15 +5,16 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from artemis import backup, snapshot
+from artemis import snapshot
+from artemis.cluster import backup
+from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT
 from artemis.commands import LOG_FORMAT, Entry
 from artemis.coordination.commands import OpenSession
 from artemis.keys.model import PutKey, WriteKeys
 from artemis.leases.overload import ReportOverload
-from artemis.management.edits import Begin, Manage
-from artemis.management.model import Author, Target
+from artemis.traffic.edits import Begin, Manage
+from artemis.traffic.model import Author, Target
 from artemis.transactions import Transaction
-from artemis.upgrade_hold import PREVIOUS_FORMAT
 from tests.support import old_logs
 from tests.support.backups import LABEL, saved
 from tests.support.checks import TTL, CheckedReplica

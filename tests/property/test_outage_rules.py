@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
 from artemis import snapshot
-from artemis.api.service.text import outage_kind
+from artemis.api.common.text import outage_kind
 from artemis.catalog.commands import UnregisterCrashed
-from artemis.health.commands import CheckedRegistration, RegisterChecked, ReportTtl, TtlResult
-from artemis.losses import RETENTION_MS
-from artemis.management.model import Target
+from artemis.checks.commands import CheckedRegistration, RegisterChecked, ReportTtl, TtlResult
+from artemis.outages.losses import RETENTION_MS
+from artemis.traffic.model import Target
 from tests.support.checks import TTL
 from tests.support.http import ADMIN
 from tests.support.linked_node import LinkedNode, at

@@ -7,17 +7,17 @@ from operator import attrgetter
 
 import pytest
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.instance_states import State
 from artemis.api.service.discovery.routing import RoutingTable
-from artemis.api.service.events.outage_model import PROGRESS_NAME
-from artemis.api.service.instance_states import State
-from artemis.auth.scopes import ServiceScope
+from artemis.api.service.history.outages.model import PROGRESS_NAME
 from artemis.catalog.commands import Unregister
 from artemis.changes import ALL_SOURCES, InstanceChange
 from artemis.commands import decode_entry
-from artemis.losses import DismissLosses
-from artemis.management import sweep
+from artemis.outages.losses import DismissLosses
 from artemis.part import StateLimits
 from artemis.registry import Registry
+from artemis.traffic import sweep
 from tests.support.disturbed_members import SERVICES, SHORT, DisturbedMembers
 from tests.support.recorded import RecordingMember
 

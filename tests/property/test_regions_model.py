@@ -15,13 +15,10 @@ from msgspec.structs import replace
 from artemis import snapshot
 from artemis.catalog.commands import Quota, Register, Renew, SetQuota, Unregister
 from artemis.changes import ALL_SOURCES, IMPORTED, OWN, Compacted
+from artemis.checks.commands import CheckedRegistration, RegisterChecked, ReportTtl, TtlResult
 from artemis.commands import Proposal
-from artemis.health.commands import CheckedRegistration, RegisterChecked, ReportTtl, TtlResult
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
-from artemis.management import sweep
-from artemis.management.edits import Manage, PutGroup
-from artemis.management.model import Author, GroupKey, Target
 from artemis.model import NativeRegistration, is_available
 from artemis.outcomes import Imported, Refused
 from artemis.part import StateLimits
@@ -37,6 +34,9 @@ from artemis.regions.commands import (
     SetFailover,
 )
 from artemis.registry import Registry
+from artemis.traffic import sweep
+from artemis.traffic.edits import Manage, PutGroup
+from artemis.traffic.model import Author, GroupKey, Target
 from tests.support.checks import TTL
 from tests.support.regions import bring_back, pull_out
 from tests.support.replica import NO_LIMIT_MS, frozen_bytes, instance, register, through_bytes, unregister

@@ -11,23 +11,13 @@ from hypothesis import strategies as st
 from artemis.catalog.commands import Condition, Quota, Register, Registration, Renew, SetQuota
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
-from artemis.management import part
-from artemis.management.edits import (
-    Begin,
-    DeleteLogical,
-    End,
-    Manage,
-    PutGroup,
-    PutLink,
-    PutLogical,
-    PutMembers,
-    PutRule,
-)
-from artemis.management.model import Author, GroupKey, Target
 from artemis.model import InstanceKey, encode_instance
 from artemis.outcomes import Refused
 from artemis.part import Command
 from artemis.registry import Registry
+from artemis.traffic import part
+from artemis.traffic.edits import Begin, DeleteLogical, End, Manage, PutGroup, PutLink, PutLogical, PutMembers, PutRule
+from artemis.traffic.model import Author, GroupKey, Target
 from tests.support.examples import examples
 from tests.support.replica import Replica, instance, register, unregister
 

@@ -12,22 +12,11 @@ from itertools import pairwise
 import pytest
 
 from artemis.catalog.commands import Renew
-from artemis.management.edits import (
-    Begin,
-    Edit,
-    End,
-    Manage,
-    PutGroup,
-    PutLink,
-    PutLogical,
-    PutRule,
-    PutTags,
-    ReleaseLink,
-)
-from artemis.management.model import Author, GroupKey, Target
-from artemis.management.operations import ENDS_MAX
-from artemis.management.sweep import SEARCHED_MAX
 from artemis.model import key_of
+from artemis.traffic.edits import Begin, Edit, End, Manage, PutGroup, PutLink, PutLogical, PutRule, PutTags, ReleaseLink
+from artemis.traffic.model import Author, GroupKey, Target
+from artemis.traffic.operations import ENDS_MAX
+from artemis.traffic.sweep import SEARCHED_MAX
 from tests.support.replica import Replica, instance, register, renew_keys, unregister
 from tests.support.work import bytecodes
 

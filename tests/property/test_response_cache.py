@@ -18,11 +18,11 @@ from msgspec.structs import replace
 
 from artemis.api.config.settings import AccessSettings
 from artemis.api.http import dispatch
+from artemis.cluster.members import Announce
+from artemis.consul.model import SetMemberMeta
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
-from artemis.members import Announce
 from artemis.model import Member
-from artemis.nodes.model import SetMemberMeta
 from tests.agreement.rules import Instance
 from tests.agreement.scenario import SERVICES, Scenario
 from tests.agreement.tour import tour

@@ -7,19 +7,19 @@ from random import Random
 import pytest
 
 from artemis import snapshot
+from artemis.api.common.instance_states import State
 from artemis.api.service.discovery.routing import RoutingTable
-from artemis.api.service.instance_states import State
 from artemis.api.service.reports import counts, service_health
 from artemis.api.service.reports.counts import ServiceCounter
 from artemis.catalog.commands import Register, Registration, Renew, Unregister
+from artemis.checks.commands import CheckedRegistration, RegisterChecked, ReportTtl, TtlResult
 from artemis.commands import Proposal
-from artemis.health.commands import CheckedRegistration, RegisterChecked, ReportTtl, TtlResult
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
-from artemis.management import sweep
-from artemis.management.model import Author, Target
 from artemis.part import StateLimits
 from artemis.regions.commands import Confirmation, DeleteImport, ImportBatch, PutImport, SetFailover
+from artemis.traffic import sweep
+from artemis.traffic.model import Author, Target
 from jepsen_lite.waiting import until_async
 from tests.support.checks import TTL
 from tests.support.http import NOW_MS

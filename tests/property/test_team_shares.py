@@ -15,25 +15,25 @@ from msgspec.structs import replace
 
 from artemis import snapshot
 from artemis.catalog.commands import Condition, Quota, Register, Registration, SetQuota, Unregister
+from artemis.checks import part as health
+from artemis.checks.commands import CheckedRegistration, RegisterChecked, SetChecks
+from artemis.checks.definitions import CheckDefinition
 from artemis.commands import LOG_FORMAT
+from artemis.consul import part as nodes
+from artemis.consul import registrations as consul
+from artemis.consul.model import DeleteNode, Description, EditNode, NodeCheck
 from artemis.coordination.commands import CloseSession, OpenSession, SetCoordinationQuota, SetElection
 from artemis.coordination.model import CoordinationQuota
 from artemis.deduplication import RequestId
-from artemis.health import part as health
-from artemis.health.commands import CheckedRegistration, RegisterChecked, SetChecks
-from artemis.health.definitions import CheckDefinition
-from artemis.key_versions import RestoreKeys, UndoKeys
 from artemis.keys.model import ApplyVerbs, DeleteKey, DeletePrefix, KeyVerb, PutKey, WriteKeys
-from artemis.management.model import Author
+from artemis.keys.versions import RestoreKeys, UndoKeys
 from artemis.model import NativeRegistration
-from artemis.nodes import part as nodes
-from artemis.nodes import registrations as consul
-from artemis.nodes.model import DeleteNode, Description, EditNode, NodeCheck
 from artemis.outcomes import FullShare, Overlap, Refused
 from artemis.regions.commands import SetFailover
 from artemis.teams import accounts
 from artemis.teams.model import NO_TEAM, WHOLE, Owners, Team, first_overlap
 from artemis.teams.part import EditTeams
+from artemis.traffic.model import Author
 from artemis.transactions import Transaction
 from tests.support.regions import ImportingReplica, delete, put
 from tests.support.replica import Replica, frozen_bytes, instance

@@ -8,14 +8,14 @@ from hypothesis import strategies as st
 
 from artemis import snapshot
 from artemis.catalog.commands import Condition, InstanceIs, Quota, SetQuota
+from artemis.checks import part as health_part
+from artemis.checks.commands import CheckedRegistration, RegisterChecked, SetChecks
+from artemis.checks.definitions import CheckDefinition
 from artemis.deduplication import RequestId
-from artemis.health import part as health_part
-from artemis.health.commands import CheckedRegistration, RegisterChecked, SetChecks
-from artemis.health.definitions import CheckDefinition
-from artemis.management import part as management_part
-from artemis.management.edits import Begin, End, Manage
-from artemis.management.model import Author, Target
 from artemis.outcomes import Aborted, Refused, Transacted
+from artemis.traffic import part as management_part
+from artemis.traffic.edits import Begin, End, Manage
+from artemis.traffic.model import Author, Target
 from artemis.transactions import WORK_MAX, Transaction
 from tests.support.replica import Replica, contents, frozen_bytes, instance, register, unregister
 

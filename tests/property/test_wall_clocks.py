@@ -5,11 +5,13 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from artemis import backup, losses, snapshot
+from artemis import snapshot
+from artemis.cluster import backup
 from artemis.commands import LOG_FORMAT
 from artemis.keys.model import PutKey, WriteKeys
-from artemis.management.edits import Begin, Manage
-from artemis.management.model import Author, Target
+from artemis.outages import losses
+from artemis.traffic.edits import Begin, Manage
+from artemis.traffic.model import Author, Target
 from artemis.transactions import Transaction
 from tests.support.checks import TTL, CheckedReplica
 from tests.support.http import NOW_MS

@@ -9,22 +9,24 @@ from typing import get_args
 
 import pytest
 
-from artemis import dismissals, formats, interruptions, losses, ownership, snapshot
+from artemis import formats, snapshot
+from artemis.apply import ownership
 from artemis.catalog import tombstones
 from artemis.catalog.commands import Register
+from artemis.checks import table as checks
 from artemis.commands import COMMANDS
+from artemis.consul import index
 from artemis.deduplication import RequestId
-from artemis.health import table as checks
 from artemis.keys import gaps
 from artemis.keys import tombstones as key_tombstones
 from artemis.leases import queues
-from artemis.management import part as management
-from artemis.management import retention
-from artemis.management.edits import Edit, Manage
-from artemis.nodes import index
+from artemis.outages import dismissals, interruptions, losses
 from artemis.outcomes import Aborted, Refused, Shortfall
 from artemis.part import StateLimits
 from artemis.teams import accounts
+from artemis.traffic import part as management
+from artemis.traffic import retention
+from artemis.traffic.edits import Edit, Manage
 from artemis.transactions import STEPS, Transaction
 from tests.support import life_cycles
 from tests.support.replica import Replica, frozen_bytes

@@ -12,8 +12,8 @@ import httpx
 import pytest
 
 from artemis.client import ArtemisClient, RetryPolicy
+from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT
 from artemis.commands import LOG_FORMAT
-from artemis.upgrade_hold import PREVIOUS_FORMAT
 from jepsen_lite.cluster import HOST, READY_S, free_ports
 from jepsen_lite.waiting import until
 from tests.releases import reads

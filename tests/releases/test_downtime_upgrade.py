@@ -5,8 +5,8 @@ import contextlib
 import httpx
 import pytest
 
+from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT, PREVIOUS_RELEASE
 from artemis.commands import LOG_FORMAT
-from artemis.upgrade_hold import PREVIOUS_FORMAT, PREVIOUS_RELEASE
 from jepsen_lite.waiting import until
 from tests.releases import reads
 from tests.releases.content import assert_same_registry

@@ -4,8 +4,8 @@ import re
 
 import pytest
 
+from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT, PREVIOUS_RELEASE
 from artemis.commands import LOG_FORMAT
-from artemis.upgrade_hold import PREVIOUS_FORMAT, PREVIOUS_RELEASE
 from jepsen_lite.cluster import free_ports
 from jepsen_lite.waiting import until
 from tests.releases import reads

@@ -2,7 +2,7 @@
 
 import pytest
 
-from artemis.api.service.reports.health import clock_findings
+from artemis.api.service.findings import clock_findings
 from tests.simulation.harness.directed import engine_of, settled_cluster
 
 MONTH_S = 30 * 86_400

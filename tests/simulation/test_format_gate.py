@@ -5,10 +5,10 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
+from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT
 from artemis.commands import LOG_FORMAT, decode_entry
 from artemis.consensus.format_gate import CLOSED, FormatGate
 from artemis.consensus.storage.formats import REGULAR
-from artemis.upgrade_hold import PREVIOUS_FORMAT
 from tests.simulation.harness.clients import FOREVER_MS, register
 from tests.simulation.harness.directed import (
     SERVICE,

@@ -9,7 +9,7 @@ import pytest
 from artemis.api.load.verdict import OverloadReporter, Pressure
 from artemis.catalog.commands import Renew
 from artemis.errors import Unavailable
-from artemis.evidence import Evidence, Renewal
+from artemis.leases.evidence import Evidence, Renewal
 from artemis.outcomes import Renewed
 from tests.simulation.harness.clients import elements_of, key, register
 from tests.simulation.harness.directed import followers_of, leader_of, quick_cluster

@@ -1,4 +1,4 @@
-"""A cluster that begins with a backup (``artemis/backup.py``), and members of the former one that return."""
+"""A cluster that begins with a backup (``artemis/cluster/backup.py``), and members of the former one that return."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from artemis import backup
-from artemis.backup import Label
+from artemis.cluster import backup
+from artemis.cluster.backup import Label
 from artemis.consensus.storage.restore import read_survivor, restore
 from tests.simulation.harness.cluster import CLUSTER_NAME, Cluster
 from tests.simulation.harness.directed import converge, engine_of, names_on, new_cluster, settle, settled_cluster, write

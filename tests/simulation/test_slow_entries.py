@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from artemis.catalog.commands import Renew, RenewGroups
+from artemis.checks.commands import CheckResult, Report, ReportTtl, TtlResult
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.backpressure import BUSY, REST_FACTOR_MIN
 from artemis.consensus.settings import Limits
 from artemis.errors import Unavailable
-from artemis.health.commands import CheckResult, Report, ReportTtl, TtlResult
 from artemis.keys.model import DeletePrefix, WriteKeys
 from artemis.model import InstanceKey
 from artemis.outcomes import Refused

@@ -9,7 +9,7 @@ import pytest
 from artemis.api.load.verdict import OverloadDetector, Pressure
 from artemis.consensus.members import ConfigChange
 from artemis.errors import Unavailable
-from artemis.evidence import Renewal
+from artemis.leases.evidence import Renewal
 from tests.simulation.harness.clients import FOREVER_MS, elements_of, key, register
 from tests.simulation.harness.conditions import Conditions
 from tests.simulation.harness.directed import engine_of, followers_of, leader_of, quick_cluster, write

@@ -4,11 +4,11 @@ from random import Random
 
 import pytest
 
-from artemis.api.service.reports.health import upgrade_findings
+from artemis.api.service.findings import upgrade_findings
+from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT, PREVIOUS_RELEASE
 from artemis.commands import LOG_FORMAT
 from artemis.errors import Unavailable
-from artemis.losses import DismissLosses
-from artemis.upgrade_hold import PREVIOUS_FORMAT, PREVIOUS_RELEASE
+from artemis.outages.losses import DismissLosses
 from tests.simulation.harness import damage
 from tests.simulation.harness.directed import converge, engine_of, followers_of, leader_of, new_cluster, settle, write
 

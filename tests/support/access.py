@@ -11,14 +11,14 @@ from typing import Any
 import httpx
 from starlette.types import Message, Receive, Scope, Send
 
-from artemis.api.app import create_app
+from artemis.access.tokens import Permission, PutToken, Token
 from artemis.api.config.settings import AccessSettings, HttpSettings
+from artemis.api.node.app import create_app
 from artemis.api.server.extensions import SOCKET
 from artemis.api.server.request_age import CERTIFICATE
 from artemis.api.service.access.audit import AuditLog
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.authenticator import DAY_MS
-from artemis.auth.tokens import Permission, PutToken, Token
 from tests.support.http import NOW_MS
 from tests.support.loopback import LoopbackCluster
 

@@ -7,9 +7,9 @@ import shlex
 
 import httpx
 
-from artemis.api.cli import api_client, tools
 from artemis.api.config.addresses import IpNetwork
 from artemis.api.config.settings import AccessSettings, CheckSettings, HttpSettings
+from artemis.api.programs.cli import api_client, tools
 from artemis.client import ArtemisClient, RetryPolicy
 from artemis.commands import LOG_FORMAT
 from tests.support.http import ADMIN, Api

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from artemis import backup
-from artemis.auth.tokens import PutToken, Token
-from artemis.backup import Label
-from artemis.management.edits import Begin, Manage
-from artemis.management.model import Author, Target
+from artemis.access.tokens import PutToken, Token
+from artemis.cluster import backup
+from artemis.cluster.backup import Label
 from artemis.registry import Registry
+from artemis.traffic.edits import Begin, Manage
+from artemis.traffic.model import Author, Target
 from tests.support.http import NOW_MS
 from tests.support.replica import Replica, instance
 

@@ -9,15 +9,15 @@ import time
 import httpx
 import pytest
 
-from artemis.api.app import create_app
-from artemis.api.bridge.bridge import Bridge
-from artemis.api.bridge.connections import adapter_for
-from artemis.api.bridge.consul.keys import KeyCopier
-from artemis.api.bridge.http import Http
-from artemis.api.bridge.settings import Settings, Status
 from artemis.api.config.settings import HttpSettings
-from artemis.api.mirror import leadership, wakeup
-from artemis.api.mirror.registry import Registry, Write
+from artemis.api.node.app import create_app
+from artemis.api.programs.bridge.bridge import Bridge
+from artemis.api.programs.bridge.connections import adapter_for
+from artemis.api.programs.bridge.consul.keys import KeyCopier
+from artemis.api.programs.bridge.http import Http
+from artemis.api.programs.bridge.settings import Settings, Status
+from artemis.api.programs.mirror import leadership, wakeup
+from artemis.api.programs.mirror.registry import Registry, Write
 from artemis.client import Instance, testing
 from artemis.client.coordination import contender
 from artemis.client.testing import registry

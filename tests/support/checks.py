@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from artemis.health.commands import CheckedRegistration, CheckResult, RegisterChecked, Report, ReportTtl, TtlResult
-from artemis.health.definitions import CheckDefinition
+from artemis.checks.commands import CheckedRegistration, CheckResult, RegisterChecked, Report, ReportTtl, TtlResult
+from artemis.checks.definitions import CheckDefinition
 from tests.support.replica import Replica
 
 TCP = CheckDefinition(type="tcp")

@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable
 import httpx
 from msgspec.structs import replace
 
-from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
+from artemis.api.node.app import create_app
 from artemis.client import AsyncArtemisClient, RetryPolicy
 from artemis.client.runtime.base import Environment
 from tests.support import client_drivers

@@ -12,9 +12,9 @@ from urllib.parse import urlencode
 import click
 import httpx
 
-from artemis.api.cli import tools
+from artemis.access.tokens import Permission, PutToken, Token
 from artemis.api.config.settings import HttpSettings
-from artemis.auth.tokens import Permission, PutToken, Token
+from artemis.api.programs.cli import tools
 from tests.support.http import Api, snake_instance
 from tests.support.loopback import LoopbackCluster
 

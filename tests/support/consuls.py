@@ -1,6 +1,6 @@
 """A real Consul with default-deny ACLs, and a mock of it. Both are httpx transports with the same test interface.
 
-``tests/unit/api/bridge/test_bridge_doubts.py`` runs against both, which keeps the mock accurate.
+``tests/unit/api/programs/bridge/test_bridge_doubts.py`` runs against both, which keeps the mock accurate.
 
 The token of ``artemis bridge`` has the documented permissions, except those passed to ``hide``: ``(resource, name)``,
 or ``(resource, None)`` for all names. Each instance is on its own Consul node, which is named after the instance.

@@ -13,16 +13,16 @@ import httpx
 import orjson
 
 from artemis import snapshot
-from artemis.api.app import create_app
+from artemis.access.tokens import Token
 from artemis.api.config.sources import ReloadResult
 from artemis.api.http.routing import ApiRoute, walk
+from artemis.api.node.app import create_app
 from artemis.api.protocols.common.deployment import of_http_settings
 from artemis.api.protocols.consul import coordination as consul_coordination
 from artemis.api.service import operations
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.authenticator import digest_of
 from artemis.api.service.coordination import sessions
-from artemis.auth.tokens import Token
 from tests.support.http import ADMIN, NOW_MS
 from tests.support.loopback import LoopbackCluster
 from tests.support.sample_writes import MAINTENANCE, SETTINGS, SETUP, WRITES, post

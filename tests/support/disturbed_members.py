@@ -4,18 +4,18 @@ from collections import Counter
 from hashlib import sha256
 from random import Random
 
-from artemis.auth.actor import Actor
-from artemis.auth.tokens import DeleteToken, PutToken, Token
+from artemis.access.actor import Actor
+from artemis.access.tokens import DeleteToken, PutToken, Token
 from artemis.catalog.commands import Register, Registration, Renew, Unregister
+from artemis.checks.commands import CheckedRegistration, RegisterChecked, ReportTtl, TtlResult
 from artemis.commands import Proposal
 from artemis.coordination.commands import SetElection
-from artemis.health.commands import CheckedRegistration, RegisterChecked, ReportTtl, TtlResult
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
-from artemis.management.edits import Begin, End, Manage
-from artemis.management.model import Author, Target
 from artemis.part import StateLimits
 from artemis.regions.commands import Confirmation, ImportBatch, PutImport, SetFailover
+from artemis.traffic.edits import Begin, End, Manage
+from artemis.traffic.model import Author, Target
 from tests.support.checks import TTL
 from tests.support.linked_node import at
 from tests.support.loopback import EPOCH_MS, LoopbackCluster

@@ -2,7 +2,7 @@
 
 import sys
 
-from artemis.api.cli.node import main
+from artemis.api.programs.cli.node import main
 from artemis.catalog.part import Catalog
 
 _put = Catalog.put

@@ -15,7 +15,7 @@ from contextlib import suppress
 from importlib import import_module
 
 REQUEST_BYTES_MAX = 128 * 1024
-PRELOADED = "artemis.api.cli.node"
+PRELOADED = "artemis.api.programs.cli.node"
 PER_PROCESS = ("artemis.consensus.transport.tcp._PROCESS",)
 """The values that differ between two imports of a node, and so are drawn again after a fork. A test checks the list."""
 

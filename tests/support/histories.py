@@ -5,11 +5,11 @@ from __future__ import annotations
 from hypothesis import strategies as st
 
 from artemis.catalog.commands import Condition, Quota, Register, Registration, Renew, SetQuota, Unregister
+from artemis.cluster.members import Announce
 from artemis.commands import LOG_FORMAT, Entry, Proposal
 from artemis.deduplication import RequestId
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
-from artemis.members import Announce
 from artemis.model import Instance, InstanceKey, Member
 from artemis.part import Command
 from tests.support.replica import through_bytes

@@ -9,13 +9,13 @@ from typing import Any
 import httpx
 import orjson
 
-from artemis.api.app import create_app
+from artemis.access.tokens import Token
 from artemis.api.config.settings import HttpSettings
+from artemis.api.node.app import create_app
 from artemis.api.protocols.common.deployment import Deployment
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.authenticator import digest_of
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.auth.tokens import Token
 
 NOW_MS = 1_700_000_000_000
 ADMIN = {"authorization": "Bearer of the tests"}

@@ -3,8 +3,8 @@
 Each life cycle is a generator that yields commands and receives their outcomes. ``name`` is new for every run of it.
 """
 
-from artemis.auth.issuers import DeleteIssuer, Issuer, PutIssuer, SetIssuerKeys, SigningKey
-from artemis.auth.tokens import (
+from artemis.access.issuers import DeleteIssuer, Issuer, PutIssuer, SetIssuerKeys, SigningKey
+from artemis.access.tokens import (
     DeleteToken,
     ExtendedToken,
     PrefixToken,
@@ -14,7 +14,31 @@ from artemis.auth.tokens import (
     Token,
     UseTokens,
 )
+from artemis.apply.ownership import ObjectRef, SetEntry, SetOwner, UpdateSet
 from artemis.catalog.commands import Quota, Renew, RenewGroups, SetQuota, UnregisterCrashed
+from artemis.checks.commands import (
+    CheckedRegistration,
+    CheckResult,
+    RegisterChecked,
+    Report,
+    ReportTtl,
+    SetChecks,
+    TtlResult,
+)
+from artemis.checks.definitions import CheckDefinition
+from artemis.cluster.members import Announce
+from artemis.consul.model import (
+    CheckReport,
+    DeclareHost,
+    DeleteNode,
+    Description,
+    EditNode,
+    NodeCheck,
+    RenewService,
+    ReportChecks,
+    SetMemberMeta,
+)
+from artemis.consul.registrations import CatalogNode, Check, Registration, Service
 from artemis.coordination.commands import (
     Acquire,
     CloseSession,
@@ -27,17 +51,8 @@ from artemis.coordination.commands import (
     SetElection,
 )
 from artemis.coordination.model import CheckTie, CoordinationQuota, SessionTerms
-from artemis.health.commands import (
-    CheckedRegistration,
-    CheckResult,
-    RegisterChecked,
-    Report,
-    ReportTtl,
-    SetChecks,
-    TtlResult,
-)
-from artemis.health.definitions import CheckDefinition
-from artemis.key_versions import (
+from artemis.keys.model import ApplyVerbs, DeleteKey, DeletePrefix, KeyVerb, PutKey, WriteKeys
+from artemis.keys.versions import (
     KeyVersionSettings,
     PurgeKey,
     RestoreKeys,
@@ -45,33 +60,18 @@ from artemis.key_versions import (
     SetKeyVersions,
     UndoKeys,
 )
-from artemis.keys.model import ApplyVerbs, DeleteKey, DeletePrefix, KeyVerb, PutKey, WriteKeys
 from artemis.leases.overload import ReportMissed, ReportOverload
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
-from artemis.losses import DismissLosses
-from artemis.management import edits
-from artemis.management.edits import Manage, ManageWithMinimum, SetRetention
-from artemis.management.model import Author, GroupKey, LogBounds, Target
-from artemis.management.routes import ACTIVE, WEIGHTED
-from artemis.members import Announce
 from artemis.model import Member, key_of
-from artemis.nodes.model import (
-    CheckReport,
-    DeclareHost,
-    DeleteNode,
-    Description,
-    EditNode,
-    NodeCheck,
-    RenewService,
-    ReportChecks,
-    SetMemberMeta,
-)
-from artemis.nodes.registrations import CatalogNode, Check, Registration, Service
-from artemis.ownership import ObjectRef, SetEntry, SetOwner, UpdateSet
+from artemis.outages.losses import DismissLosses
 from artemis.regions import commands as regions
 from artemis.teams.model import Team
 from artemis.teams.part import EditTeams
+from artemis.traffic import edits
+from artemis.traffic.edits import Manage, ManageWithMinimum, SetRetention
+from artemis.traffic.model import Author, GroupKey, LogBounds, Target
+from artemis.traffic.routes import ACTIVE, WEIGHTED
 from artemis.transactions import Transaction
 from tests.support.replica import instance, register, unregister
 

@@ -6,11 +6,11 @@ from artemis.api.config.settings import HttpSettings
 from artemis.api.service.discovery.imports import CLOCK_STEP_MS
 from artemis.catalog.commands import Register, Registration, Unregister
 from artemis.commands import LOG_FORMAT, Proposal
-from artemis.management.model import Author
 from artemis.model import Instance, key_of
 from artemis.outcomes import Refused
 from artemis.regions.commands import Confirmation, ImportBatch, PutImport, SetFailover
 from artemis.regions.imports import STALE_AFTER_MS
+from artemis.traffic.model import Author
 from tests.support.http import NOW_MS, Api
 from tests.support.loopback import LoopbackCluster
 from tests.support.regions import LINK, delete, put

@@ -21,13 +21,13 @@ from random import Random
 
 import httpx
 
-from artemis.api.app import create_app
+from artemis.access.tokens import Token
 from artemis.api.config.settings import HttpSettings
 from artemis.api.jobs.imports.job import ImportJob
+from artemis.api.node.app import create_app
 from artemis.api.protocols.common.deployment import of_http_settings
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.authenticator import digest_of
-from artemis.auth.tokens import Token
 from tests.support.http import ADMIN, NOW_MS
 from tests.support.loopback import LoopbackCluster
 

@@ -12,14 +12,14 @@ from collections.abc import Callable
 from typing import Literal
 
 from artemis import snapshot
+from artemis.access.actor import Actor
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.auth.actor import Actor
+from artemis.cluster.members import Announce
 from artemis.commands import LOG_FORMAT, Proposal, decode_entry, encode_entry, encode_proposal
 from artemis.consensus.members import ConfigChange, apply_change, format_address, initial_configuration
 from artemis.consensus.status import MemberList, MemberStatus, NodeStatus, PeerStatus, ServingStatus
 from artemis.deduplication import RequestId
 from artemis.errors import InvalidInput, Unavailable
-from artemis.members import Announce
 from artemis.model import Member
 from artemis.outcomes import Outcome
 from artemis.part import Command, StateLimits

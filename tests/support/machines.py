@@ -6,9 +6,9 @@ import re
 import shlex
 from pathlib import Path
 
-from artemis.api.cli import tools
-from artemis.api.cli.directories import installation
-from artemis.api.cli.output import CommandError
+from artemis.api.programs.cli import tools
+from artemis.api.programs.cli.directories import installation
+from artemis.api.programs.cli.output import CommandError
 
 
 class Machine:

@@ -7,8 +7,8 @@ import orjson
 from prometheus_client import CollectorRegistry
 from uvicorn.server import ServerState
 
-from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
+from artemis.api.node.app import create_app
 from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.server.request_age import RequestAgeTracker

@@ -6,7 +6,7 @@ import json
 import shlex
 import shutil
 
-from artemis.api.cli import tools
+from artemis.api.programs.cli import tools
 from jepsen_lite.cluster import HOST
 from jepsen_lite.waiting import until
 

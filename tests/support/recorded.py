@@ -7,15 +7,15 @@ import asyncio
 from artemis import snapshot
 from artemis.api.load.processes import Processes
 from artemis.api.service.clock import WallClock
-from artemis.api.service.events.chart import ChartService
-from artemis.api.service.events.disk import FILE_NAME
-from artemis.api.service.events.matching import HistoryQuery
-from artemis.api.service.events.reads import StoredHistory
-from artemis.api.service.events.recorder import Recorder
-from artemis.api.service.events.search import HistorySearch
-from artemis.api.service.events.store import Store
-from artemis.api.service.history import EventFilter
-from artemis.api.service.reports.outage_list import OutageList, OutageQuery
+from artemis.api.service.event_filters import EventFilter
+from artemis.api.service.history.chart import ChartService
+from artemis.api.service.history.disk import FILE_NAME
+from artemis.api.service.history.matching import HistoryQuery
+from artemis.api.service.history.reads import StoredHistory
+from artemis.api.service.history.recorder import Recorder
+from artemis.api.service.history.search import HistorySearch
+from artemis.api.service.history.store import Store
+from artemis.api.service.outages.listing import OutageList, OutageQuery
 from artemis.registry import Registry
 from tests.support.loopback import EPOCH_MS, LoopbackNode
 from tests.support.replica import frozen_bytes

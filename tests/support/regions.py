@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from artemis.management.edits import Begin, End, Manage
-from artemis.management.model import Author, Target
 from artemis.model import Instance, key_of
 from artemis.outcomes import Configured, Imported, Outcome
 from artemis.regions.commands import (
@@ -16,6 +14,8 @@ from artemis.regions.commands import (
     RemotePut,
     SetFailover,
 )
+from artemis.traffic.edits import Begin, End, Manage
+from artemis.traffic.model import Author, Target
 from tests.support.replica import Replica
 
 LINK = LinkSettings(("https://127.0.0.1:1",), "s3cret")

@@ -8,7 +8,7 @@ from uuid import UUID
 
 from artemis.api.config.addresses import IpNetwork
 from artemis.api.config.settings import CheckSettings, HttpSettings
-from artemis.nodes.model import EditNode
+from artemis.consul.model import EditNode
 from artemis.transactions import Transaction
 from tests.support.http import camel_instance, snake_instance, snake_key
 

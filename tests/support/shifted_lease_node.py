@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import sys
 
-from artemis.api.cli.node import main
+from artemis.api.programs.cli.node import main
 from artemis.leases import table
 
 if __name__ == "__main__":

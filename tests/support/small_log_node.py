@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 
-from artemis.api.cli.node import main
+from artemis.api.programs.cli.node import main
 from artemis.consensus.settings import Limits
 
 SMALL = {"snapshot_log_entries": 100, "snapshot_trailing_entries": 20, "snapshot_chunk_bytes": 4096}

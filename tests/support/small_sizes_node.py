@@ -8,7 +8,7 @@ LOWERED = {
 }
 
 if __name__ == "__main__":
-    from artemis.api.cli.node import main
+    from artemis.api.programs.cli.node import main
     from artemis.consensus.storage.journal import Journal
 
     for path, value in LOWERED.items():

@@ -5,9 +5,9 @@ from __future__ import annotations
 from hashlib import blake2b
 
 from artemis.catalog.commands import Renew
+from artemis.cluster.members import Announce
 from artemis.commands import LOG_FORMAT
 from artemis.deduplication import RequestId
-from artemis.members import Announce
 from artemis.model import Member
 from artemis.part import StateLimits
 from tests.support.replica import Replica, instance, register, unregister

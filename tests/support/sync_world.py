@@ -4,11 +4,11 @@ import asyncio
 from contextlib import asynccontextmanager
 from typing import NamedTuple
 
-from artemis.api.kubernetes import catalog, exporter, informer, sync
-from artemis.api.kubernetes.api_server import ApiServer
-from artemis.api.kubernetes.settings import ExportRule, Settings
-from artemis.api.kubernetes.status import Status
-from artemis.api.mirror import leadership, wakeup
+from artemis.api.programs.kubernetes import catalog, exporter, informer, sync
+from artemis.api.programs.kubernetes.api_server import ApiServer
+from artemis.api.programs.kubernetes.settings import ExportRule, Settings
+from artemis.api.programs.kubernetes.status import Status
+from artemis.api.programs.mirror import leadership, wakeup
 from artemis.client import Instance, RetryPolicy
 from artemis.client.testing import registry
 from jepsen_lite.waiting import until_async

@@ -98,9 +98,10 @@ class Mutes(Part):
 
 
 def check() -> None:
-    from artemis import backup, snapshot
+    from artemis import snapshot
     from artemis.catalog.commands import Renew
-    from artemis.ring import Compacted
+    from artemis.cluster import backup
+    from artemis.common.ring import Compacted
     from tests.support.replica import Replica, frozen_bytes, instance
 
     replica, other = Replica(), Replica()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 
-from artemis.api.cli.node import main
+from artemis.api.programs.cli.node import main
 from artemis.consensus.storage import disk
 
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from artemis.changes import Change, Compacted
-from artemis.management.model import Target
 from artemis.model import Instance, InstanceKey, key_of
 from artemis.registry import Registry
+from artemis.traffic.model import Target
 
 
 def same(one: str | None, other: str | None) -> bool:

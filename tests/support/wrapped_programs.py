@@ -68,7 +68,7 @@ def patched_watchdog(statement):
     """Python code that runs ``statement`` in the module ``watchdog``, both of the wrapper and of its helper process."""
     main = b'if __name__ == "__main__":'
     return (
-        "from artemis.api.cli.wrapper import helpers, watchdog\n"
+        "from artemis.api.programs.cli.wrapper import helpers, watchdog\n"
         f"exec({statement!r}, vars(watchdog))\n"
         f"before, main, after = helpers.SOURCES['watchdog.py'].partition({main!r})\n"
         f"helpers.SOURCES['watchdog.py'] = before + {statement.encode()!r} + b'\\n' + main + after\n"

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import click
 
-from artemis.api.cli import node, tools
-from artemis.api.kubernetes import cli as kubernetes
+from artemis.api.programs.cli import node, tools
+from artemis.api.programs.kubernetes import cli as kubernetes
 from tools.manual.markup import definition, escaped, fenced
 
 

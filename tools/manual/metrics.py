@@ -11,8 +11,8 @@ from pathlib import Path
 import httpx
 from prometheus_client.parser import text_string_to_metric_families
 
+from artemis.api.common.instance_states import State
 from artemis.api.protocols.views import service_metrics
-from artemis.api.service.instance_states import State
 from artemis.api.service.reports.service_health import HealthPage, ServiceHealth
 from jepsen_lite.cluster import free_ports
 from tools.local_cluster import LocalCluster

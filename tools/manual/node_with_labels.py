@@ -13,7 +13,7 @@ from typing import Any
 
 from prometheus_client import core
 
-from artemis.api.cli.node import main
+from artemis.api.programs.cli.node import main
 
 FAMILIES = (core.CounterMetricFamily, core.GaugeMetricFamily, core.HistogramMetricFamily, core.SummaryMetricFamily)
 

@@ -11,13 +11,13 @@ import socket
 from collections.abc import Awaitable, Callable, Sequence
 from functools import lru_cache
 
+from artemis.api.common.checks.networks import CheckNetworks
+from artemis.api.common.checks.targets import CheckTarget
 from artemis.api.jobs.checks.errors import ProbeFailed, failure_reason
 from artemis.api.jobs.checks.resumption import Resumption, SessionCache
 from artemis.api.jobs.checks.stream import Stream
 from artemis.api.jobs.checks.tls import TlsConnection, TlsContext
-from artemis.api.service.checks.networks import CheckNetworks
-from artemis.api.service.checks.targets import CheckTarget
-from artemis.health.definitions import CLUSTER_CHECKS_MAX, SILENCE_REASONS
+from artemis.checks.definitions import CLUSTER_CHECKS_MAX, SILENCE_REASONS
 
 USER_AGENT = "artemis-check"
 

@@ -11,13 +11,13 @@ from dataclasses import dataclass
 from itertools import count
 from typing import NamedTuple
 
+from artemis.api.common.checks.targets import CheckTarget
 from artemis.api.jobs.checks.messages import Assign, Observation, Release
 from artemis.api.service.checks.ranking import active_probers, is_healthy
 from artemis.api.service.checks.results import ProbeResult
-from artemis.api.service.checks.targets import CheckTarget
-from artemis.health.commands import RESULTS_MAX, CheckResult, ResultKind
-from artemis.health.definitions import SILENCE_REASONS
-from artemis.health.table import Check
+from artemis.checks.commands import RESULTS_MAX, CheckResult, ResultKind
+from artemis.checks.definitions import SILENCE_REASONS
+from artemis.checks.table import Check
 
 
 class ClusterFacts(NamedTuple):

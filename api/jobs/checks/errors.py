@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import socket
 
-from artemis.health.definitions import ProbeReason
+from artemis.checks.definitions import ProbeReason
 
 _EXHAUSTED = frozenset(
     (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL, errno.EADDRINUSE, errno.EAGAIN)

@@ -16,12 +16,12 @@ from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.exceptions import H2Error
 
+from artemis.api.common.checks.targets import CheckTarget
+from artemis.api.common.endpoints import address_of
 from artemis.api.jobs.checks.connections import USER_AGENT
 from artemis.api.jobs.checks.errors import ProbeFailed
 from artemis.api.jobs.checks.stream import Stream, no_response
 from artemis.api.service.checks.results import PASS, ProbeResult
-from artemis.api.service.checks.targets import CheckTarget
-from artemis.api.service.endpoints import address_of
 
 _CONFIGURATION = H2Configuration(
     client_side=True,

@@ -12,12 +12,12 @@ from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple
 from urllib.parse import quote, urljoin
 
+from artemis.api.common.checks.targets import CheckTarget, parse_http_url
+from artemis.api.common.endpoints import DEFAULT_PORTS, address_of
 from artemis.api.jobs.checks.connections import USER_AGENT
 from artemis.api.jobs.checks.errors import ProbeFailed
 from artemis.api.jobs.checks.stream import IsComplete, Stream, no_response
 from artemis.api.service.checks.results import PASS, ProbeResult
-from artemis.api.service.checks.targets import CheckTarget, parse_http_url
-from artemis.api.service.endpoints import DEFAULT_PORTS, address_of
 from artemis.errors import InvalidInput
 
 REDIRECTS_MAX = 9

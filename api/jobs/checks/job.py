@@ -11,14 +11,14 @@ import math
 from collections import Counter
 from typing import NoReturn
 
+from artemis.api.common.checks.targets import CheckTarget, resolve_target
 from artemis.api.jobs.checks.coordinator import ClusterFacts, Coordinator
 from artemis.api.jobs.checks.process import ProbingProcess
-from artemis.api.service.checks.targets import CheckTarget, resolve_target
 from artemis.api.service.discovery.consistency import is_current
 from artemis.api.service.replicated_registry import JOB_EXTENSION_MS_MAX, ReplicatedRegistry
+from artemis.checks.commands import Report
+from artemis.checks.table import Check, CheckTable
 from artemis.errors import InvalidInput, Unavailable
-from artemis.health.commands import Report
-from artemis.health.table import Check, CheckTable
 from artemis.outcomes import Reported
 
 logger = logging.getLogger(__name__)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from artemis.api.common.checks.targets import CheckTarget
 from artemis.api.service.checks.results import ProbeResult
-from artemis.api.service.checks.targets import CheckTarget
 
 
 class Configure(msgspec.Struct, frozen=True, tag=True, array_like=True):

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Self
 
+from artemis.api.common.checks.targets import CheckTarget
 from artemis.api.jobs.checks.closer import Closer
 from artemis.api.jobs.checks.connections import Connector
 from artemis.api.jobs.checks.errors import ProbeFailed, failure_reason
@@ -17,7 +18,6 @@ from artemis.api.jobs.checks.resolver import Resolver
 from artemis.api.jobs.checks.resumption import Resumption
 from artemis.api.jobs.checks.stream import Stream, no_response
 from artemis.api.service.checks.results import PASS, ProbeResult
-from artemis.api.service.checks.targets import CheckTarget
 
 STALL_SECONDS = 1.0
 """A failure after this much event-loop lag is discarded, because the server may have dropped us as a slow client."""

@@ -11,11 +11,11 @@ from typing import NoReturn
 
 import msgspec
 
+from artemis.api.common.checks.targets import CheckTarget
 from artemis.api.jobs.checks.messages import Configure, Instruction, Observation, ProbeOnce, ResultBatch
 from artemis.api.jobs.frames import read_frame, write_frame
 from artemis.api.jobs.supervisor import ChildProcess
 from artemis.api.service.checks.results import ProbeResult
-from artemis.api.service.checks.targets import CheckTarget
 from artemis.errors import Unavailable
 
 RESPONSIVE_SECONDS = 2.0

@@ -16,6 +16,7 @@ from typing import NoReturn
 import msgspec
 import uvloop
 
+from artemis.api.common.checks.networks import CheckNetworks
 from artemis.api.jobs.checks.closer import CLOSING_MAX, Closer
 from artemis.api.jobs.checks.connections import Connector
 from artemis.api.jobs.checks.lag import LagMonitor
@@ -35,7 +36,6 @@ from artemis.api.jobs.checks.schedule import OPEN_PROBES_MAX, ProbeSchedule
 from artemis.api.jobs.frames import read_frame, write_frame
 from artemis.api.server import stderr
 from artemis.api.server.interpreter import GrowthCollector
-from artemis.api.service.checks.networks import CheckNetworks
 from artemis.api.service.checks.results import ProbeResult
 
 TICK_SECONDS = 0.05

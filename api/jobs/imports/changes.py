@@ -15,8 +15,8 @@ from artemis.api.jobs.imports.wire import Chunk, ExportChange, ExportedInstance,
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import INSTANCE_BYTES, MEDIUM_BATCH_SIZE, Slicer
 from artemis.model import InstanceKey, encode_instance
-from artemis.region_ids import exported_key, plain_id
 from artemis.regions.commands import IMPORT_BYTES_MAX, RemoteChange, RemoteDelete, RemotePut
+from artemis.regions.ids import exported_key, plain_id
 
 RESYNC_BATCH_CHANGES = 250
 """Maximum changes per batch. A node applies a batch without yielding, so larger batches would delay its lookups."""

@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
+from artemis.api.common.json_depth import decode_json
+from artemis.api.common.text import shown
 from artemis.api.jobs.imports.transport import Connector
 from artemis.api.jobs.imports.wire import LINE_BYTES_MAX, PATH, VERSION, Chunk, Head, MarksPage, Resync, Versioned
-from artemis.api.service.json_depth import decode_json
 from artemis.api.service.regions.links import Endpoint, LinkErrorReason
-from artemis.api.service.text import shown
 
 if TYPE_CHECKING:
     import httpx

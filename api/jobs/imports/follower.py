@@ -24,7 +24,7 @@ from artemis.api.jobs.imports.wire import Head, Resync
 from artemis.api.service.regions.export import URLS_MAX
 from artemis.api.service.regions.links import URL_CHARACTERS_MAX, Endpoint, LinkErrorReason, LinkFailure
 from artemis.api.service.replicated_registry import JOB_EXTENSION_MS_MAX, ReplicatedRegistry
-from artemis.backoff import ExponentialBackoff
+from artemis.common.backoff import ExponentialBackoff
 from artemis.errors import InvalidInput, Unavailable
 from artemis.outcomes import Imported, Refused
 from artemis.regions.commands import Confirmation, ImportBatch, MarkImported, RemoteChange

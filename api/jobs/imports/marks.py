@@ -17,8 +17,8 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, slices
 from artemis.catalog.copies import mark_of
 from artemis.model import InstanceKey
-from artemis.region_ids import exported_key, imported_key
 from artemis.regions.commands import IMPORT_BYTES_MAX, Mark, RemoteMark
+from artemis.regions.ids import exported_key, imported_key
 
 READ_INTERVAL_S = 1.0
 """Minimum time between two reads of all marks. In a mass failure they change with every log entry."""

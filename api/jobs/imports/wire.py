@@ -23,7 +23,7 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import asdict, astuple, replace
 
-from artemis.api.service.native.eureka import EurekaFields, Int32, data_center
+from artemis.api.common.foreign.eureka import EurekaFields, Int32, data_center
 from artemis.api.service.regions.export import PAGE_CHANGES_MAX, PAGE_MARKS_MAX, Exported
 from artemis.model import Instance, InstanceKey, decode_instance, identity
 from artemis.regions.commands import RemotePut

@@ -5,6 +5,8 @@ from __future__ import annotations
 import msgspec
 import orjson
 
+from artemis.api.common.apply.definitions import OBJECTS_MAX, SECTIONS
+from artemis.api.common.apply.messages import ApplyRequest
 from artemis.api.http.auth import credentials_of
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
@@ -12,9 +14,7 @@ from artemis.api.http.options import READ_PARAMETERS, call_context, read_paramet
 from artemis.api.http.responses import NOT_APPLIED, ApiResponse
 from artemis.api.protocols.common.bodies import Fields, decode_body, report
 from artemis.api.protocols.dialects.parsing import DialectRequest
-from artemis.api.service.declarative.definitions import OBJECTS_MAX, SECTIONS
-from artemis.api.service.declarative.messages import ApplyRequest
-from artemis.ownership import ObjectRef
+from artemis.apply.ownership import ObjectRef
 
 
 async def apply(deps: Dependencies, request: DialectRequest) -> ApiResponse:

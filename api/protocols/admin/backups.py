@@ -9,13 +9,13 @@ from weakref import finalize
 import msgspec
 from starlette.exceptions import HTTPException
 
-from artemis import backup
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.http.streaming import paced
 from artemis.api.jobs.backups import SUMMARY_HEADER, label_of, members_of
 from artemis.api.load.limits import LimitReached
+from artemis.cluster import backup
 from artemis.errors import Unavailable
 
 

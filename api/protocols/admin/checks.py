@@ -8,6 +8,9 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import asdict
 
+from artemis.api.common.checks.targets import CheckTarget
+from artemis.api.common.errors import NotFound
+from artemis.api.common.text import shown
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import READ_PARAMETERS, call_context, read_number, read_parameters
@@ -21,14 +24,11 @@ from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.protocols.dialects.schemas import in_camel
 from artemis.api.service.checks.results import ProbeResult
-from artemis.api.service.checks.targets import CheckTarget
+from artemis.api.service.checks.service import NOTE_BYTES_MAX, CheckView
 from artemis.api.service.checks.text import reason_text, status_code, status_text
-from artemis.api.service.errors import NotFound
-from artemis.api.service.registration.checks import NOTE_BYTES_MAX, CheckView
 from artemis.api.service.reports.checks import ROWS_MAX, CheckQuery
-from artemis.api.service.text import shown
+from artemis.checks.commands import TtlVerdict
 from artemis.errors import Unavailable
-from artemis.health.commands import TtlVerdict
 from artemis.model import CheckStatus, Verdict, canonical, identity
 
 PROBE_SECONDS = 120.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from artemis.api.http.errors import bad_request
-from artemis.api.service.reports.sorting import Cursor
+from artemis.api.service.sorting import Cursor
 
 
 def encode_cursor(cursor: Cursor | None) -> str | None:

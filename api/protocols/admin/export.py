@@ -13,6 +13,7 @@ from http import HTTPStatus
 import msgspec
 from starlette.exceptions import HTTPException
 
+from artemis.api.common.errors import Unauthenticated
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.options import read_number
 from artemis.api.http.requests import ApiRequest
@@ -20,7 +21,6 @@ from artemis.api.http.responses import ApiResponse
 from artemis.api.http.streaming import paced
 from artemis.api.jobs.imports import wire
 from artemis.api.protocols.common.responses import http_error
-from artemis.api.service.errors import Unauthenticated
 from artemis.api.service.regions.export import NOW, ExportedChange, MarksPage, Page, Position, WholeExport
 from artemis.errors import ArtemisError
 

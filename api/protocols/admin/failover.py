@@ -17,7 +17,7 @@ from artemis.api.protocols.admin.schemas import Millis, Truncated
 from artemis.api.protocols.common.bodies import Fields, parse_body, report, to_fields
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
-from artemis.api.service.history import ActorInfo
+from artemis.api.service.event_filters import ActorInfo
 from artemis.api.service.regions.failover import FailoverEffect
 from artemis.model import canonical
 from artemis.regions.commands import ALL_SERVICES

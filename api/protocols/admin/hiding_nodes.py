@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 import shlex
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.text import counted, shown
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.service.discovery.catalog import CatalogReads
-from artemis.api.service.reports.health import HealthFinding
+from artemis.api.service.findings import HealthFinding
 from artemis.api.service.reports.hiding_nodes import NodeFailure
-from artemis.api.service.text import counted, shown
-from artemis.auth.scopes import ServiceScope
 
 
 async def hiding_node_findings(deps: Dependencies, scope: ServiceScope | None) -> list[HealthFinding]:

@@ -8,6 +8,8 @@ from typing import cast
 from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict
 
+from artemis.api.common.integers import INT64_MAX
+from artemis.api.common.text import is_blank, shown
 from artemis.api.http.auth import credentials_of
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
@@ -18,9 +20,10 @@ from artemis.api.protocols.admin.schemas import HistoryGap
 from artemis.api.protocols.admin.traffic import target_fields
 from artemis.api.protocols.common.bodies import Fields, report, to_fields
 from artemis.api.protocols.dialects.parsing import DialectRequest
-from artemis.api.service.events.chart import PERIODS
-from artemis.api.service.events.matching import HistoryQuery
-from artemis.api.service.events.model import (
+from artemis.api.service.event_filters import EventFilter, Position, format_position, parse_position
+from artemis.api.service.history.chart import PERIODS
+from artemis.api.service.history.matching import HistoryQuery
+from artemis.api.service.history.model import (
     NO_FLAGS,
     OPTIONAL_CATEGORIES,
     POSITION_LENGTH,
@@ -31,16 +34,13 @@ from artemis.api.service.events.model import (
     OperatorEvent,
     Row,
 )
-from artemis.api.service.events.outage_model import Outage
-from artemis.api.service.history import EventFilter, Position, format_position, parse_position
-from artemis.api.service.integers import INT64_MAX
+from artemis.api.service.history.outages.model import Outage
+from artemis.api.service.outages.listing import OutageQuery
 from artemis.api.service.reports.inventory import ROWS_MAX
-from artemis.api.service.reports.outage_list import OutageQuery
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
-from artemis.api.service.text import is_blank, shown
-from artemis.dismissals import Dismissal
 from artemis.errors import InvalidInput
 from artemis.model import canonical
+from artemis.outages.dismissals import Dismissal
 
 _OMITTED_IF_NONE = ("actor", "detail", "port", "serving", "url", "service_id")
 """Fields that are absent when they have no value. Others are null in camelCase."""

@@ -6,6 +6,9 @@ from typing import Annotated, Any
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+from artemis.access.issuers import Issuer, KeySource
+from artemis.api.common.access.jwt_format import JWT_BYTES_MAX, URL_CHARACTERS_MAX
+from artemis.api.common.access.validation import CA_CHARACTERS_MAX
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import call_context
@@ -14,9 +17,6 @@ from artemis.api.protocols.admin.tokens import Name, Text
 from artemis.api.protocols.common.bodies import parse_body, to_fields
 from artemis.api.protocols.common.responses import http_error, respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
-from artemis.api.service.access.jwt_format import JWT_BYTES_MAX, URL_CHARACTERS_MAX
-from artemis.api.service.identity.validation import CA_CHARACTERS_MAX
-from artemis.auth.issuers import Issuer, KeySource
 from artemis.errors import ArtemisError
 
 Word = Annotated[str, Meta(pattern=r"^[!-~]+\Z")]

@@ -11,6 +11,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
+from artemis.api.common.integers import INT32_MAX, INT32_MIN, INT64_MAX
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import call_context
@@ -20,7 +21,6 @@ from artemis.api.protocols.admin.reports import inventory_query
 from artemis.api.protocols.common.bodies import Fields, decode_body, report, to_fields
 from artemis.api.protocols.dialects import DataMap
 from artemis.api.protocols.dialects.parsing import DialectRequest
-from artemis.api.service.integers import INT32_MAX, INT32_MIN, INT64_MAX
 from artemis.api.service.mirror import ITEMS_MAX, Change, MirroredRecord
 from artemis.api.service.validation import Expected
 from artemis.coordination.commands import HoldsLock

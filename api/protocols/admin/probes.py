@@ -25,7 +25,7 @@ from artemis.api.http.routing import ProtectedRoute
 from artemis.api.jobs.supervisor import ChildState
 from artemis.api.protocols.common.deployment import XDS_HEADER, Deployment
 from artemis.api.service import operations
-from artemis.api.service.reports.health import warning_texts
+from artemis.api.service.findings import warning_texts
 from artemis.consensus.status import NO_LEADER, UNKNOWN_MS, NodeStatus
 from artemis.errors import Unavailable
 

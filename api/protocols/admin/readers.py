@@ -13,6 +13,7 @@ from operator import itemgetter
 import msgspec
 from msgspec.structs import replace
 
+from artemis.access.scopes import ServiceScope
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.options import read_number, read_parameters
 from artemis.api.http.readers import READS_KEPT, WINDOW_S, ReaderIdentity, ReaderSample
@@ -24,7 +25,6 @@ from artemis.api.protocols.common.bodies import to_fields
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, MEDIUM_BATCH_SIZE, slices
-from artemis.auth.scopes import ServiceScope
 from artemis.consensus.queries import TIMEOUT_SECONDS
 from artemis.model import canonical
 

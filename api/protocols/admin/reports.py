@@ -11,6 +11,7 @@ from typing import cast, get_args
 import msgspec
 from msgspec.structs import asdict
 
+from artemis.api.common.text import is_blank, shown
 from artemis.api.http.auth import credentials_of
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
@@ -34,9 +35,8 @@ from artemis.api.service.reports.inventory import (
     plain_tags,
 )
 from artemis.api.service.reports.machines import MACHINE_COLUMNS
-from artemis.api.service.reports.sorting import Sort
-from artemis.api.service.text import is_blank, shown
-from artemis.machines import canonical_address, machine_of
+from artemis.api.service.sorting import Sort
+from artemis.catalog.machines import canonical_address, machine_of
 from artemis.model import Instance, canonical
 
 DEFAULT_LIMIT = 100

@@ -12,9 +12,9 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from artemis.api.http.readers import ReaderProtocol
 from artemis.api.protocols.common.watchers import Listener
-from artemis.api.service.history import ActorInfo
-from artemis.api.service.reports.health import HealthFinding
-from artemis.health.definitions import Outcome
+from artemis.api.service.event_filters import ActorInfo
+from artemis.api.service.findings import HealthFinding
+from artemis.checks.definitions import Outcome
 from artemis.model import Verdict
 
 INT64 = {"format": "int64"}

@@ -34,9 +34,9 @@ from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.server.logs import RECENT_LINES, recent
 from artemis.api.service.cluster import healthy_peers
-from artemis.api.service.reports.health import HealthFinding, warning_texts
+from artemis.api.service.findings import HealthFinding, warning_texts
+from artemis.cluster.upgrade_hold import hold_for
 from artemis.consensus.status import UNKNOWN_MS
-from artemis.upgrade_hold import hold_for
 
 VERSION = version("artemis-registry")
 

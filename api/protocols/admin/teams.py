@@ -6,6 +6,8 @@ from typing import Annotated
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+from artemis.api.common.teams.validation import parse_share, team_name, validated_team
+from artemis.api.common.text import share_text
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import READ_PARAMETERS, call_context, read_number, read_parameters
@@ -16,8 +18,6 @@ from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.reports.inventory import ROWS_MAX
 from artemis.api.service.teams.service import ListedTeam
 from artemis.api.service.teams.usage import gives_names_back
-from artemis.api.service.teams.validation import parse_share, team_name, validated_team
-from artemis.api.service.text import share_text
 from artemis.errors import ArtemisError
 from artemis.model import canonical
 from artemis.teams.model import NO_TEAM, Team

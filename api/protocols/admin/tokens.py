@@ -8,6 +8,8 @@ from typing import Annotated, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import asdict
 
+from artemis.access.tokens import PERMISSIONS, Token, TokenPermission
+from artemis.api.common.access.validation import CLAIMS_MAX
 from artemis.api.config.addresses import NAME
 from artemis.api.http.auth import credentials_of, denial_error
 from artemis.api.http.dependencies import Dependencies
@@ -17,15 +19,13 @@ from artemis.api.protocols.admin.schemas import Millis
 from artemis.api.protocols.common.bodies import parse_body, to_fields
 from artemis.api.protocols.common.responses import http_error, respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
+from artemis.api.service.access.admin.tokens import TokenFields
 from artemis.api.service.access.authenticator import DAY_MS
 from artemis.api.service.access.guard import DENIALS
 from artemis.api.service.access.principal import NO_PERMISSION
 from artemis.api.service.context import CallContext
-from artemis.api.service.history import ActorInfo
-from artemis.api.service.identity.tokens import TokenFields
-from artemis.api.service.identity.validation import CLAIMS_MAX
+from artemis.api.service.event_filters import ActorInfo
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
-from artemis.auth.tokens import PERMISSIONS, Token, TokenPermission
 from artemis.errors import ArtemisError
 
 Name = Annotated[str, Meta(pattern=rf"^{NAME}\Z")]

@@ -16,6 +16,8 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 from msgspec.structs import asdict
 
+from artemis.api.common.errors import BelowMinimum
+from artemis.api.common.text import whole_number
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import READ_PARAMETERS, call_context, read_number, read_parameters
@@ -25,14 +27,12 @@ from artemis.api.protocols.common.bodies import Fields, parse_body, report, to_f
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.context import CallContext
-from artemis.api.service.errors import BelowMinimum
-from artemis.api.service.history import ActorInfo
-from artemis.api.service.text import whole_number
+from artemis.api.service.event_filters import ActorInfo
 from artemis.api.service.traffic.service import UNTIL_MS_MAX, Intent
 from artemis.errors import InvalidInput
-from artemis.management.minimum import WORK_MAX
-from artemis.management.model import PULL_OUT, Operations, Target
 from artemis.model import canonical
+from artemis.traffic.minimum import WORK_MAX
+from artemis.traffic.model import PULL_OUT, Operations, Target
 
 ROWS_MAX = 1_000
 ROWS_BYTES_MAX = 256 * 1024

@@ -10,6 +10,7 @@ from itertools import chain, islice, zip_longest
 
 import msgspec
 
+from artemis.api.common.text import shown
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import read_parameters
@@ -23,7 +24,6 @@ from artemis.api.protocols.common.deployment import Deployment
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.common.watchers import ROWS_MAX, SERVICES_SHOWN, Listener
 from artemis.api.protocols.dialects.parsing import DialectRequest
-from artemis.api.service.text import shown
 from artemis.consensus.queries import TIMEOUT_SECONDS
 from artemis.model import canonical
 

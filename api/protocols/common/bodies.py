@@ -8,13 +8,13 @@ from typing import TypeVar, get_args, get_type_hints
 
 import msgspec
 
+from artemis.api.common.text import camel
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.common.responses import read_response
 from artemis.api.protocols.dialects.parsing import DialectRequest, select_dialect
-from artemis.api.service.text import camel
 from artemis.errors import ReasonCode
 
 Fields = dict[str, object]

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from urllib.parse import urlsplit
 
+from artemis.api.common.checks.targets import CheckTarget
 from artemis.api.config.rules import weaknesses
 from artemis.api.config.settings import Config, HttpSettings
 from artemis.api.config.sources import ReloadResult
@@ -15,11 +16,10 @@ from artemis.api.config.table import flatten, format_value
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.jobs.supervisor import ChildState
 from artemis.api.protocols.common.watchers import Listener
+from artemis.api.service.access.admin.findings import token_findings
 from artemis.api.service.checks.results import ProbeResult
-from artemis.api.service.checks.targets import CheckTarget
-from artemis.api.service.identity.findings import token_findings
+from artemis.api.service.findings import HealthFinding
 from artemis.api.service.regions.links import Links
-from artemis.api.service.reports.health import HealthFinding
 from artemis.consensus.queries import MemberQueries
 
 XDS_HEADER = "x-artemis-xds"

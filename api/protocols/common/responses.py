@@ -8,6 +8,8 @@ from typing import Literal
 
 from starlette.exceptions import HTTPException
 
+from artemis.api.common.errors import NotFound, PermissionDenied, PreconditionFailed, ReadDenied, StateConflict
+from artemis.api.common.text import shown
 from artemis.api.config.settings import Consistency
 from artemis.api.http.auth import denial_error
 from artemis.api.http.compression import GZIP_HEADERS
@@ -32,10 +34,8 @@ from artemis.api.service.cluster import health_of
 from artemis.api.service.discovery.catalog import CatalogReads
 from artemis.api.service.discovery.consistency import ReadOptions, ReadResult
 from artemis.api.service.discovery.imports import ImportStatuses
-from artemis.api.service.errors import NotFound, PermissionDenied, PreconditionFailed, ReadDenied, StateConflict
 from artemis.api.service.operations import Operation
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.api.service.text import shown
 from artemis.errors import ArtemisError, RequestIdReused, Unavailable
 
 Plane = Literal["registry", "discovery"]

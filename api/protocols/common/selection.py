@@ -19,6 +19,8 @@ from typing import NamedTuple
 
 from starlette.exceptions import HTTPException
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.text import shown
 from artemis.api.http.cache import EncodedServices, ServiceEncoder, Wanted
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request, unknown_parameter
@@ -28,12 +30,10 @@ from artemis.api.protocols.common.lists import LineBatch
 from artemis.api.protocols.common.responses import refusal_for
 from artemis.api.service.discovery.consistency import ReadOptions, ReadResult
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE
-from artemis.api.service.text import shown
-from artemis.auth.scopes import ServiceScope
 from artemis.catalog.services import ServiceView
 from artemis.errors import InvalidInput, Unavailable
 from artemis.model import canonical
-from artemis.weights import CANARY
+from artemis.traffic.weights import CANARY
 
 _PARAMETERS = ("services", "region", "zone", "metadata", "all", "from", "rule")
 RULE_CHARACTERS_MAX = 256

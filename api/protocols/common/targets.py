@@ -13,12 +13,12 @@ from sys import getsizeof
 
 import msgspec
 
+from artemis.api.common.text import shown
 from artemis.api.service.bounded_cache import BoundedCache
 from artemis.api.service.discovery.omissions import Requirement, SkipReason
 from artemis.api.service.discovery.routing import Endpoint, RoutingTable
-from artemis.api.service.text import shown
 from artemis.model import Instance, InstanceKey, Record, encode_instance, key_of
-from artemis.region_ids import plain_id
+from artemis.regions.ids import plain_id
 
 logger = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from artemis.api.service.discovery.routing import Endpoint, RoutingTable, rule_o
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
 from artemis.catalog.services import ServiceView
 from artemis.model import Record, canonical
-from artemis.weights import CANARY, Rule
+from artemis.traffic.weights import CANARY, Rule
 
 DELTA_BYTES_MAX = 16 * 1024 * 1024
 """Size of the cache of the changes in Eureka's delta, which is built every second. It holds the largest delta of

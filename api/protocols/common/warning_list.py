@@ -1,6 +1,6 @@
 """Collects warnings while a registration is decoded.
 
-This module does not depend on the HTTP layer, because ``api.bridge`` also decodes registrations, outside any request.
+This module does not depend on the HTTP layer, because the bridge also decodes registrations, outside any request.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from artemis.auth.actor import Actor
+from artemis.access.actor import Actor
 
 ROWS_MAX = 1_000
 SERVICES_SHOWN = 20

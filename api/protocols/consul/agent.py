@@ -8,6 +8,7 @@ from http import HTTPStatus
 
 import orjson
 
+from artemis.api.common.foreign.consul import CatalogNode
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
@@ -23,10 +24,9 @@ from artemis.api.protocols.consul.rows import RowSource, encoded, joined, line_o
 from artemis.api.protocols.consul.waits import Wait
 from artemis.api.service.consul.agents import AgentService, Host
 from artemis.api.service.discovery.routing import EMPTY_TABLE, RoutingTable
-from artemis.api.service.native.consul import CatalogNode
 from artemis.api.service.slicing import Slicer
+from artemis.common.text import url_host
 from artemis.model import Member, Record, canonical
-from artemis.text import url_host
 
 _STATUS_CODES = {
     "maintenance": HTTPStatus.SERVICE_UNAVAILABLE,

@@ -13,8 +13,8 @@ import re
 
 from msgspec.structs import replace
 
+from artemis.api.common.foreign.consul import Check, Service
 from artemis.api.service.discovery.routing import Share
-from artemis.api.service.native.consul import Check, Service
 
 NO_SHARE = Share(0, 0.0)
 _LOAD_BALANCER = re.compile(r"traefik\.(?i:http\.services\.([^.=]+)\.loadbalancer\.)")

@@ -10,6 +10,7 @@ from typing import Any
 import orjson
 from msgspec.structs import replace
 
+from artemis.access.scopes import ServiceScope
 from artemis.api.config.addresses import Url
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.requests import ApiRequest
@@ -38,7 +39,6 @@ from artemis.api.service.consul.catalog import node_name_of
 from artemis.api.service.consul.nodes import MEMBERS_SERVICE
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
 from artemis.api.service.work import hold
-from artemis.auth.scopes import ServiceScope
 from artemis.catalog.alarms import covers
 from artemis.model import canonical
 

@@ -14,6 +14,7 @@ from typing import Protocol, TypeVar
 from msgspec.structs import replace
 from starlette.exceptions import HTTPException
 
+from artemis.api.common.errors import QuotaExceeded, StateConflict
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import call_context
@@ -29,7 +30,6 @@ from artemis.api.service.consul.sessions import SessionRefused
 from artemis.api.service.context import Deadline
 from artemis.api.service.coordination.wakeups import Topic, Wait
 from artemis.api.service.discovery.consistency import ReadOptions, ReadResult
-from artemis.api.service.errors import QuotaExceeded, StateConflict
 from artemis.api.service.writes.retries import idempotency_key
 from artemis.errors import ArtemisError, Unavailable
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from artemis.api.service.checks.targets import with_masked_password
+from artemis.api.common.checks.targets import with_masked_password
 
 _CREDENTIAL_HEADER = re.compile(r"authoriz|authenticat|auth\b|cookie|credential|key|passw|secret|token", re.I)
 """Other headers, such as ``Host``, stay readable for the external monitors that run these checks."""

@@ -12,19 +12,19 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from artemis.api.common.checks.targets import without_credentials
+from artemis.api.common.endpoints import PORT_MAX
+from artemis.api.common.foreign.consul import CHECK_PREFIX, CatalogNode, Check, CheckRequest, Service, Status
+from artemis.api.common.text import is_blank, shown
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http.errors import bad_request
 from artemis.api.protocols.common.warning_list import WarningList
 from artemis.api.protocols.consul.credentials import without_secrets
 from artemis.api.protocols.consul.fields import Fields, is_empty, items_of, text_of
-from artemis.api.service.checks.targets import without_credentials
 from artemis.api.service.checks.text import check_name
 from artemis.api.service.consul.catalog import CatalogWrite
-from artemis.api.service.endpoints import PORT_MAX
-from artemis.api.service.native.consul import CHECK_PREFIX, CatalogNode, Check, CheckRequest, Service, Status
-from artemis.api.service.text import is_blank, shown
-from artemis.health import definitions
-from artemis.health.definitions import CheckDefinition
+from artemis.checks import definitions
+from artemis.checks.definitions import CheckDefinition
 
 STATUSES: tuple[Status, ...] = ("passing", "warning", "critical")
 TIMEOUT_MS = 10_000

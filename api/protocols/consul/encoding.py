@@ -14,6 +14,9 @@ from uuid import NAMESPACE_DNS, uuid5
 
 from msgspec.structs import replace
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.foreign.consul import CHECK_PREFIX, STATUS_OF, CatalogNode, Check, Registration, Service, decode
+from artemis.api.common.instance_states import State
 from artemis.api.config.addresses import Url
 from artemis.api.protocols.common.targets import without_region
 from artemis.api.protocols.consul.canary import NO_SHARE, share_check, with_share
@@ -23,12 +26,9 @@ from artemis.api.service.checks.text import short_reason_text
 from artemis.api.service.consul.nodes import MEMBERS_SERVICE, NodeReads, applies_within, member_entry, member_node
 from artemis.api.service.consul.presenting import describe
 from artemis.api.service.discovery.routing import RoutingTable
-from artemis.api.service.instance_states import State
-from artemis.api.service.native.consul import CHECK_PREFIX, STATUS_OF, CatalogNode, Check, Registration, Service, decode
-from artemis.auth.scopes import ServiceScope
 from artemis.catalog.alarms import Scope
+from artemis.consul.model import NodeCheck, NodeEntry
 from artemis.model import CheckStatus, Member, Record, canonical
-from artemis.nodes.model import NodeCheck, NodeEntry
 
 Json = dict[str, Any]
 VERSION = version("artemis-registry")

@@ -14,10 +14,10 @@ from functools import partial
 from time import thread_time
 from typing import Any, TypeVar
 
+from artemis.api.common.text import shown
 from artemis.api.http.errors import bad_request
 from artemis.api.load.queue import Client
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE, Slicer
-from artemis.api.service.text import shown
 from artemis.api.service.work import WorkStopped, wait_for
 
 T = TypeVar("T")

@@ -13,11 +13,11 @@ from typing import Any
 import re2
 from lark import Lark, Token, Tree, UnexpectedInput
 
+from artemis.api.common.text import shown
 from artemis.api.protocols.consul.evaluation import PATTERN_BYTES_MAX, Evaluation, Expression
 from artemis.api.protocols.consul.fields import BOOLEANS
 from artemis.api.protocols.consul.selectors import ListOf, MapOf, Schema
 from artemis.api.service.slicing import INSTANCE_BYTES
-from artemis.api.service.text import shown
 
 CHARACTERS_MAX = 4_096
 DEPTH_MAX = 32

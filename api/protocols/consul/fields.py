@@ -6,9 +6,9 @@ import re
 from collections.abc import Callable
 from typing import TypeVar
 
+from artemis.api.common.text import shown
 from artemis.api.http.errors import bad_request
 from artemis.api.protocols.common.warning_list import WarningList
-from artemis.api.service.text import shown
 
 T = TypeVar("T")
 

@@ -8,10 +8,10 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 
 from starlette.exceptions import HTTPException
 
+from artemis.api.common.text import shown
 from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
 from artemis.api.service.consul.agents import Host
-from artemis.api.service.text import shown
 
 HOPS_MAX = 16
 

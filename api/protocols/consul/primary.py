@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from artemis.api.service.native.consul import Service
+from artemis.api.common.foreign.consul import Service
 from artemis.catalog.roles import PRIMARY_TAG, PRIMARY_TOKEN, is_primary_tag, without_marks
 from artemis.model import Instance
 

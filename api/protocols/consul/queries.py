@@ -14,6 +14,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 from starlette.exceptions import HTTPException
 
+from artemis.api.common.errors import PermissionDenied
+from artemis.api.common.text import shown, whole_number
 from artemis.api.config.addresses import Url
 from artemis.api.http.auth import verify
 from artemis.api.http.compression import GZIP_HEADERS
@@ -34,8 +36,6 @@ from artemis.api.service.context import Deadline
 from artemis.api.service.discovery.consistency import ReadOptions, ReadResult, is_current
 from artemis.api.service.discovery.feed import NodeTopic
 from artemis.api.service.discovery.rounds import SharedRounds
-from artemis.api.service.errors import PermissionDenied
-from artemis.api.service.text import shown, whole_number
 from artemis.changes import IMPORTED, LOCAL
 from artemis.consensus.status import ServingStatus
 from artemis.model import canonical

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import orjson
 
+from artemis.access.scopes import ServiceScope
 from artemis.api.http.cache import trimmed
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.streaming import Piece
@@ -28,10 +29,9 @@ from artemis.api.service.discovery.omissions import Requirement
 from artemis.api.service.discovery.routing import RoutingTable
 from artemis.api.service.slicing import BATCH_BYTES, HEAVY_BATCH_SIZE, LIGHT_BATCH_SIZE, Slicer, weight
 from artemis.api.service.work import hold
-from artemis.auth.scopes import ServiceScope
 from artemis.catalog.services import ServiceView
 from artemis.model import Instance, Record, canonical
-from artemis.weights import CANARY
+from artemis.traffic.weights import CANARY
 
 Shape = Callable[[Entry], Iterable[Json]]
 """Returns the elements that one instance contributes to a list. The function's identity is part of a cache key, so it

@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 import orjson
 
+from artemis.access.scopes import ServiceScope
 from artemis.api.http import response_cache
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.protocols.consul.rows import Lines, RowSource
@@ -30,11 +31,10 @@ from artemis.api.service.consul.nodes import MEMBERS_SERVICE
 from artemis.api.service.discovery.feed import Subscription
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE, MEDIUM_BATCH_SIZE, Slicer, slices
 from artemis.api.service.work import wait_for
-from artemis.auth.scopes import ServiceScope
 from artemis.catalog.services import ServiceView
 from artemis.changes import IMPORTED, LOCAL, Change, Compacted
 from artemis.model import canonical
-from artemis.region_ids import suffix_of
+from artemis.regions.ids import suffix_of
 
 REMEMBERED_CHANGES_MAX = 1_000
 """How many possible changes of lines are remembered. A query with an older index returns at once."""

@@ -10,6 +10,9 @@ from typing import NamedTuple
 import orjson
 from starlette.exceptions import HTTPException
 
+from artemis.api.common.coordination.limits import SESSION_NAME_BYTES_MAX
+from artemis.api.common.errors import SessionNotFound
+from artemis.api.common.text import shown
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.json_bounds import bounded
@@ -27,11 +30,8 @@ from artemis.api.protocols.consul.queries import BlockingRead, Queries, path_nam
 from artemis.api.protocols.consul.rows import Lines, joined
 from artemis.api.protocols.dialects.lenient_json import parse
 from artemis.api.service.consul.sessions import AGENT_CHECK, TTL_FACTOR, ConsulSessions, SessionRequest
-from artemis.api.service.coordination.limits import SESSION_NAME_BYTES_MAX
 from artemis.api.service.coordination.wakeups import ANY_SESSION, Topic
-from artemis.api.service.errors import SessionNotFound
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
-from artemis.api.service.text import shown
 from artemis.coordination.model import Session, SessionTerms
 
 SECOND_NS = 10**9

@@ -9,6 +9,9 @@ from http import HTTPStatus
 
 import orjson
 
+from artemis.api.common.coordination.limits import OPERATIONS_MAX
+from artemis.api.common.foreign.consul import CatalogNode, Check, Service
+from artemis.api.common.text import is_blank
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request, too_many
 from artemis.api.http.json_bounds import bounded
@@ -26,10 +29,7 @@ from artemis.api.protocols.consul.rows import Lines, joined
 from artemis.api.protocols.dialects.lenient_json import parse
 from artemis.api.service.consul.catalog_verbs import CatalogResult, CatalogVerb
 from artemis.api.service.consul.txn import ConsulTransactions, KeyFailure, KeyResult, TransactionFailed, Verb, writes
-from artemis.api.service.coordination.limits import OPERATIONS_MAX
-from artemis.api.service.native.consul import CatalogNode, Check, Service
 from artemis.api.service.slicing import Slicer
-from artemis.api.service.text import is_blank
 from artemis.keys.model import KeyVerb
 
 BODY_BYTES_MAX = 512 * 1024

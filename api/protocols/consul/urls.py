@@ -11,6 +11,7 @@ from typing import NoReturn
 from starlette.exceptions import HTTPException
 from starlette.routing import BaseRoute, Mount
 
+from artemis.api.common.foreign.consul import Status
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, Headers
 from artemis.api.http.routing import DELETE, GET, POST, PUT, Handler
@@ -30,7 +31,6 @@ from artemis.api.protocols.consul.sessions import SessionRoutes
 from artemis.api.protocols.consul.txn import TransactionRoutes
 from artemis.api.protocols.consul.writes import WriteRoutes
 from artemis.api.service import operations
-from artemis.api.service.native.consul import Status
 from artemis.api.service.operations import Operation
 
 NAME = "/{name:path}"

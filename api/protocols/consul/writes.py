@@ -6,6 +6,9 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 
+from artemis.api.common.errors import NotFound
+from artemis.api.common.foreign.consul import CHECK_PREFIX, Status
+from artemis.api.common.text import shown
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.json_bounds import bounded
 from artemis.api.http.options import call_context
@@ -20,15 +23,12 @@ from artemis.api.protocols.consul.hosts import Hosts
 from artemis.api.protocols.consul.queries import Queries, path_name, reject_unsupported
 from artemis.api.protocols.dialects.lenient_json import parse
 from artemis.api.service.access.auth import RESOURCE_CHARACTERS_MAX
+from artemis.api.service.checks.service import NOTE_BYTES_MAX, truncated_note
 from artemis.api.service.checks.text import check_name
 from artemis.api.service.consul.agents import AgentService, Host
 from artemis.api.service.consul.catalog import CatalogService
 from artemis.api.service.consul.draft import Write
-from artemis.api.service.errors import NotFound
-from artemis.api.service.native.consul import CHECK_PREFIX, Status
-from artemis.api.service.registration.checks import NOTE_BYTES_MAX, truncated_note
 from artemis.api.service.registration.input_warnings import InputWarning
-from artemis.api.service.text import shown
 from artemis.api.service.writes.retries import idempotency_key
 
 _PARAMETERS = ("dc", "enable", "note", "reason", "replace-existing-checks")

@@ -9,6 +9,9 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
+from artemis.api.common.coordination.limits import OPERATIONS_MAX
+from artemis.api.common.errors import NotFound, NotRetained, PermissionDenied, StateConflict, WatchCompacted
+from artemis.api.common.text import shown, whole_number
 from artemis.api.config.settings import Consistency
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request, invalid_field, unknown_parameter
@@ -21,14 +24,11 @@ from artemis.api.protocols.common.long_poll import client_gone
 from artemis.api.protocols.common.responses import refusal_for
 from artemis.api.protocols.coordination.schemas import CoordinationFault, KeyChangesResponse
 from artemis.api.service.context import CallContext
-from artemis.api.service.coordination.limits import OPERATIONS_MAX
 from artemis.api.service.coordination.wakeups import Topic, Wait
 from artemis.api.service.discovery.consistency import ReadOptions, ReadResult
 from artemis.api.service.discovery.watches import NOW, Since
-from artemis.api.service.errors import NotFound, NotRetained, PermissionDenied, StateConflict, WatchCompacted
 from artemis.api.service.operations import Operation
 from artemis.api.service.slicing import slices
-from artemis.api.service.text import shown, whole_number
 from artemis.api.service.work import hold
 from artemis.errors import ArtemisError, Unavailable
 

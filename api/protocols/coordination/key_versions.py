@@ -11,9 +11,9 @@ from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.coordination import schemas
 from artemis.api.protocols.coordination.codec import Codec
 from artemis.api.protocols.coordination.keys import parse_deletion
-from artemis.api.service.coordination.key_reversals import RestoreRequest, steps_of
-from artemis.key_versions import PurgeKey, UndoKeys, restore_outcome
+from artemis.api.service.keys.reversals import RestoreRequest, steps_of
 from artemis.keys.model import DeleteKey
+from artemis.keys.versions import PurgeKey, UndoKeys, restore_outcome
 
 
 class KeyVersionRoutes:

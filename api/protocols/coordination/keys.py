@@ -11,8 +11,8 @@ from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.common.responses import basis_of
 from artemis.api.protocols.coordination import schemas
 from artemis.api.protocols.coordination.codec import Codec, parse_since, parse_topic
-from artemis.api.service.coordination.keys import KeyCondition, KeyResult
-from artemis.api.service.history import EventFilter, format_position, parse_position
+from artemis.api.service.event_filters import EventFilter, format_position, parse_position
+from artemis.api.service.keys.service import KeyCondition, KeyResult
 from artemis.coordination.commands import HoldsLock
 from artemis.keys.model import DeleteKey, DeletePrefix, KeyHasRevision, KeyOperation, PutKey
 

@@ -7,7 +7,7 @@ from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.coordination import schemas
 from artemis.api.protocols.coordination.codec import Codec, parse_since, parse_topic
-from artemis.api.service.history import EventFilter, format_position, parse_position
+from artemis.api.service.event_filters import EventFilter, format_position, parse_position
 from artemis.coordination.commands import Acquire, Detach, Release, Revoke
 
 

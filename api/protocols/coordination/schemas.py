@@ -6,8 +6,9 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from artemis.api.service.coordination import limits
-from artemis.api.service.coordination.undoable import Undoable
+from artemis.api.common.coordination import limits
+from artemis.api.common.integers import INT64_MAX
+from artemis.api.common.keys.undoable import Undoable
 from artemis.api.service.coordination.views import (
     ClaimInfo,
     FencingToken,
@@ -26,7 +27,6 @@ from artemis.api.service.coordination.views import (
     UndoStep,
     VersionsSince,
 )
-from artemis.api.service.integers import INT64_MAX
 from artemis.api.service.teams.key_quotas import KeyRoom, TeamKeyRoom
 
 Count = Annotated[int, Meta(ge=0, le=INT64_MAX, extra_json_schema={"format": "int64"})]

@@ -10,17 +10,17 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from artemis.api.common.checks.specs import CheckSpec
+from artemis.api.common.integers import INT32_MAX, INT32_MIN, INT64_MAX
+from artemis.api.common.text import shown
 from artemis.api.http.errors import ValidationError, too_many
 from artemis.api.http.json_bounds import BoundedJson
 from artemis.api.protocols.dialects import schemas
 from artemis.api.protocols.dialects.lenient_json import FieldName, JsonDocument, JsonObject, Naming, parse
-from artemis.api.service.checks.specs import CheckSpec
-from artemis.api.service.integers import INT32_MAX, INT32_MIN, INT64_MAX
 from artemis.api.service.registration.input_warnings import WARNINGS_MAX
 from artemis.api.service.slicing import Slicer
-from artemis.api.service.text import shown
 from artemis.api.service.validation import InstanceRef, InstanceSpec, WriteItem
-from artemis.health.definitions import INSTANCE_CHECKS_MAX
+from artemis.checks.definitions import INSTANCE_CHECKS_MAX
 
 INT64_MIN = -(2**63)
 CHECKS_PARSED_MAX = 16

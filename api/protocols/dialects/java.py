@@ -15,9 +15,9 @@ from artemis.api.service.clock import time_of
 from artemis.api.service.discovery.routing import RoutingTable
 from artemis.api.service.validation import InstanceRef, InstanceSpec, ItemFailure
 from artemis.changes import Change, encoded_wire_instance
-from artemis.management.routes import Route, Routes
 from artemis.model import Instance, Record
 from artemis.outcomes import Conflict
+from artemis.traffic.routes import Route, Routes
 
 _STATUS = {"success": "success", "partial_fail": "partial_fail"}
 _SUCCESS = b'"responseStatus":{"errorCode":"success","message":"","status":"success"}'

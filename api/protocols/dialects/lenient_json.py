@@ -20,11 +20,11 @@ import msgspec
 import orjson
 from starlette.exceptions import HTTPException
 
+from artemis.api.common.json_depth import TooDeep, decode_json
+from artemis.api.common.text import QUOTED_CHARACTERS_MAX, shown, whole_number
 from artemis.api.http.errors import ValidationError, bad_request, too_large
 from artemis.api.http.json_bounds import BoundedJson
 from artemis.api.protocols.dialects import schemas
-from artemis.api.service.json_depth import TooDeep, decode_json
-from artemis.api.service.text import QUOTED_CHARACTERS_MAX, shown, whole_number
 
 Naming = Literal["camel", "snake"]
 

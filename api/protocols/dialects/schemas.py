@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from artemis.api.service.checks.specs import CheckSpec
+from artemis.api.common.checks.specs import CheckSpec
 from artemis.api.service.validation import InstanceRef, InstanceSpec
 
 Text = str | None

@@ -17,17 +17,17 @@ from typing import Any, NamedTuple
 
 import orjson
 
+from artemis.api.common.endpoints import PORT_MAX
+from artemis.api.common.text import camel
 from artemis.api.http.cache import ListInstances, ServiceEncoder, list_at_once
 from artemis.api.http.responses import Code
 from artemis.api.protocols.dialects import FAILURE_CODES, DataMap, Dialect, ResponseKind
 from artemis.api.service.clock import time_of
 from artemis.api.service.discovery.routing import RoutingTable
-from artemis.api.service.endpoints import PORT_MAX
-from artemis.api.service.text import camel
 from artemis.api.service.validation import InstanceRef, InstanceSpec, ItemFailure
 from artemis.changes import Change, wire_instance
-from artemis.management.routes import Route, Routes
 from artemis.model import Instance, Record
+from artemis.traffic.routes import Route, Routes
 
 _CODES: dict[Code, str] = {
     "internal-service-error": "internal-error",

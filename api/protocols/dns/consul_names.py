@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from artemis.api.common.endpoints import endpoint_of, with_final_dot
 from artemis.api.protocols.dns.dotted_names import DottedNames
 from artemis.api.protocols.dns.hosts import host_at, host_of_member, txt_data
 from artemis.api.protocols.dns.messages import Host
 from artemis.api.service.consul.node_addresses import NodeAddresses
 from artemis.api.service.discovery.catalog import CatalogReads
-from artemis.api.service.endpoints import endpoint_of, with_final_dot
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import Slicer, weight
 from artemis.catalog.alarms import node_name_of

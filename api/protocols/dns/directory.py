@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from artemis.api.common.endpoints import with_final_dot
 from artemis.api.protocols.common.targets import SkippedInstances
 from artemis.api.protocols.dns.consul_names import ConsulNames
 from artemis.api.protocols.dns.dotted_names import DottedNames
@@ -35,13 +36,12 @@ from artemis.api.service.discovery.catalog import CatalogReads
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.discovery.omissions import Requirement
 from artemis.api.service.discovery.routing import Endpoint, Router, RoutingTable
-from artemis.api.service.endpoints import with_final_dot
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices, weight
 from artemis.catalog.roles import PRIMARY_TAG, PRIMARY_TOKEN
 from artemis.catalog.services import ServiceView
 from artemis.model import Record, canonical
-from artemis.weights import integer_weights
+from artemis.traffic.weights import integer_weights
 
 VIEW = "dns"
 FRESH_MS = 200

@@ -29,7 +29,7 @@ from artemis.api.protocols.dns.messages import (
 from artemis.api.protocols.dns.node_client import UNAVAILABLE, NodeClient
 from artemis.api.protocols.dns.system_resolver import Resolution, SystemResolver
 from artemis.api.protocols.dns.zone import Zone
-from artemis.weights import integer_weights
+from artemis.traffic.weights import integer_weights
 
 WAIT_S = 1.0
 """How long after the start of a lookup a query still waits for it, if the response would have no address."""

@@ -14,6 +14,8 @@ from typing import NamedTuple
 
 import orjson
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.foreign.eureka import PROTOCOL, STATUSES, address_list, virtual_addresses_of
 from artemis.api.http.cache import EncodeRows, ServiceEncoder
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.streaming import Piece
@@ -26,15 +28,13 @@ from artemis.api.protocols.eureka.instances import Action, Json, ListedInstance,
 from artemis.api.protocols.eureka.regions import Regions, is_merged, merged_lines
 from artemis.api.service.discovery.catalog import RecentChanges
 from artemis.api.service.discovery.routing import EMPTY_TABLE, RoutingTable
-from artemis.api.service.native.eureka import PROTOCOL, STATUSES, address_list, virtual_addresses_of
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, LIGHT_BATCH_SIZE, Slicer, slices
 from artemis.api.service.work import hold
-from artemis.auth.scopes import ServiceScope
 from artemis.catalog.services import ServiceView
 from artemis.changes import ALL_SOURCES, LOCAL, Change, InstanceChange
 from artemis.model import InstanceKey, Record, canonical
-from artemis.region_ids import plain_id
-from artemis.weights import CANARY
+from artemis.regions.ids import plain_id
+from artemis.traffic.weights import CANARY
 
 DELTA_MS = 180_000
 DELTA_CACHE_S = 1.0

@@ -14,10 +14,8 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-from artemis.api.protocols.common.warning_list import WarningList
-from artemis.api.service.endpoints import PORT_MAX, endpoint_of
-from artemis.api.service.integers import INT32_MAX, INT64_MAX
-from artemis.api.service.native.eureka import (
+from artemis.api.common.endpoints import PORT_MAX, endpoint_of
+from artemis.api.common.foreign.eureka import (
     AMAZON_CLASS,
     DATA_CENTERS,
     DEFAULT_CLASS,
@@ -32,7 +30,9 @@ from artemis.api.service.native.eureka import (
     data_center,
     status_named,
 )
-from artemis.api.service.text import is_blank, shown, whole_number
+from artemis.api.common.integers import INT32_MAX, INT64_MAX
+from artemis.api.common.text import is_blank, shown, whole_number
+from artemis.api.protocols.common.warning_list import WarningList
 from artemis.model import Instance, canonical
 
 AMAZON_ID = "instance-id"

@@ -10,11 +10,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from artemis.api.protocols.common.targets import SkippedInstances
-from artemis.api.service.discovery.routing import RoutingTable
-from artemis.api.service.instance_states import State
-from artemis.api.service.integers import INT32_MAX
-from artemis.api.service.native.eureka import (
+from artemis.api.common.foreign.eureka import (
     EurekaFields,
     LeaseInfo,
     PortInfo,
@@ -23,7 +19,11 @@ from artemis.api.service.native.eureka import (
     status_of,
     stored_fields,
 )
-from artemis.api.service.native.metadata import metadata_of
+from artemis.api.common.foreign.metadata import metadata_of
+from artemis.api.common.instance_states import State
+from artemis.api.common.integers import INT32_MAX
+from artemis.api.protocols.common.targets import SkippedInstances
+from artemis.api.service.discovery.routing import RoutingTable
 from artemis.model import Instance, Record
 
 VIEW = "eureka"

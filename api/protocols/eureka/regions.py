@@ -15,7 +15,7 @@ from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices
 from artemis.catalog.services import ServiceView
 from artemis.changes import Change
 from artemis.model import Instance, canonical
-from artemis.region_ids import plain_id, suffix_of
+from artemis.regions.ids import plain_id, suffix_of
 
 Regions = tuple[str, ...]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from itertools import islice
 
-from artemis.api.service.native.eureka import status_named
+from artemis.api.common.foreign.eureka import status_named
 from artemis.api.service.registration.input_warnings import (
     WARNINGS_MAX,
     InputWarning,

@@ -12,8 +12,8 @@ from xml.etree import ElementTree
 from xml.parsers import expat
 from xml.sax.saxutils import escape
 
+from artemis.api.common.json_depth import DEPTH_MAX
 from artemis.api.http.errors import bad_request, too_large
-from artemis.api.service.json_depth import DEPTH_MAX
 
 MARKS_MAX = 8_000
 """Maximum number of markup characters. An instance has about a hundred, plus three per metadata entry."""

@@ -17,14 +17,14 @@ import msgspec
 import orjson
 from starlette.routing import BaseRoute
 
+from artemis.api.common.integers import INT64_MAX
 from artemis.api.config.settings import CONSISTENCIES
 from artemis.api.http.options import REQUEST_ID_CHARACTERS_MAX
 from artemis.api.http.routing import ApiRoute, walk
 from artemis.api.protocols.openapi import coordination, export
 from artemis.api.protocols.openapi.operations import OPERATIONS, DocumentedOperation, Example
 from artemis.api.protocols.openapi.schemas import Fault
-from artemis.api.service.events.chart import PERIODS
-from artemis.api.service.integers import INT64_MAX
+from artemis.api.service.history.chart import PERIODS
 from artemis.api.service.reports.inventory import INSTANCE_COLUMNS, ROWS_MAX, SERVICE_COLUMNS, Health
 from artemis.api.service.reports.machines import MACHINE_COLUMNS
 from artemis.model import Verdict

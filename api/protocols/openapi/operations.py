@@ -20,8 +20,8 @@ from artemis.api.protocols.admin.traffic import BringBack, PullOut
 from artemis.api.protocols.openapi import schemas
 from artemis.api.protocols.openapi.schemas import described, response, response_of
 from artemis.api.service.consul.declarations import DeclaredHost
+from artemis.api.service.outages.lost_services import LostService
 from artemis.api.service.reports.inventory import ServiceCounts
-from artemis.api.service.reports.lost_services import LostService
 from artemis.api.service.reports.machines import MachineCounts
 from artemis.api.service.teams.service import ListedTeam
 from artemis.api.service.traffic.effects import Effect

@@ -15,16 +15,16 @@ from typing import Annotated, Any, Literal, get_type_hints
 from msgspec import Meta, Struct, defstruct, structs
 
 from artemis import model
+from artemis.api.common.checks.specs import CheckSpec
+from artemis.api.common.endpoints import PORT_MAX
 from artemis.api.protocols.admin.schemas import INT64, CheckState, Millis, OperationName, Revision, TargetFields
-from artemis.api.service.checks.specs import CheckSpec
-from artemis.api.service.endpoints import PORT_MAX
-from artemis.api.service.events import model as events
-from artemis.api.service.history import ActorInfo
+from artemis.api.service.event_filters import ActorInfo
+from artemis.api.service.history import model as events
 from artemis.api.service.reports.diagnosis import FindingCode
 from artemis.api.service.reports.inventory import InstanceState
 from artemis.api.service.validation import InstanceRef, InstanceSpec
-from artemis.health import definitions
-from artemis.health.definitions import CheckType
+from artemis.checks import definitions
+from artemis.checks.definitions import CheckType
 
 
 def derive(name: str, about: str | None, *sources: type, required: str = "", omit: str = "", **refined: Any) -> type:

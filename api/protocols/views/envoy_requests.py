@@ -12,9 +12,9 @@ from collections import deque
 
 import msgspec
 
+from artemis.api.common.json_depth import decode_json
 from artemis.api.http.errors import bad_request
 from artemis.api.http.json_bounds import bounded
-from artemis.api.service.json_depth import decode_json
 
 NAMES_MAX = 1_000
 """Maximum number of clusters in one request. Envoy requests each cluster separately, so this is generous."""

@@ -12,11 +12,11 @@ from urllib.parse import urlsplit
 
 import orjson
 
+from artemis.api.common.endpoints import PORT_MAX, address_of
+from artemis.api.common.instance_states import State
+from artemis.api.common.text import whole_number
 from artemis.api.protocols.common.targets import JSON_LINE, SEPARATOR
 from artemis.api.service.discovery.routing import Endpoint
-from artemis.api.service.endpoints import PORT_MAX, address_of
-from artemis.api.service.instance_states import State
-from artemis.api.service.text import whole_number
 from artemis.model import Member, canonical
 
 _META = "__meta_artemis_"

@@ -12,6 +12,8 @@ from hashlib import blake2b
 from itertools import chain
 from math import inf
 
+from artemis.api.common.instance_states import State
+from artemis.api.common.text import shown
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request, unknown_parameter
 from artemis.api.http.options import option_named
@@ -21,10 +23,8 @@ from artemis.api.http.responses import ApiResponse
 from artemis.api.http.streaming import paced
 from artemis.api.protocols.common.responses import body_response
 from artemis.api.protocols.common.selection import view_options, wait_for_read
-from artemis.api.service.instance_states import State
 from artemis.api.service.reports.service_health import SERVICES_MAX, HealthPage
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, LIGHT_BATCH_SIZE, MEDIUM_BATCH_SIZE
-from artemis.api.service.text import shown
 from artemis.consensus.status import UNKNOWN_MS
 from artemis.model import canonical
 from artemis.outcomes import QuotaName

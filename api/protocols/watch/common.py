@@ -8,6 +8,8 @@ from typing import NamedTuple
 
 from starlette.types import Scope
 
+from artemis.api.common.integers import INT64_MAX
+from artemis.api.common.text import shown, whole_number
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.sockets import text_frame
@@ -18,8 +20,6 @@ from artemis.api.service.access.guard import Grant
 from artemis.api.service.bounded_cache import BoundedCache
 from artemis.api.service.discovery.feed import Behind, ChangeBatch, Subscription
 from artemis.api.service.discovery.watches import NOW, Since
-from artemis.api.service.integers import INT64_MAX
-from artemis.api.service.text import shown, whole_number
 from artemis.changes import Change
 from artemis.model import canonical
 

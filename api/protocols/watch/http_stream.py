@@ -22,6 +22,7 @@ from typing import cast
 from starlette.exceptions import HTTPException
 from starlette.types import Receive, Scope, Send
 
+from artemis.api.common.integers import INT64_MAX
 from artemis.api.http.auth import while_granted
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.options import read_number
@@ -32,7 +33,6 @@ from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.protocols.watch.common import MESSAGE_CHANGES_MAX, BatchEncoder, WatchParams, subscribe
 from artemis.api.server.extensions import CONNECTION, ClientConnection
 from artemis.api.service.discovery.feed import GRID_SECONDS, Behind, ChangeBatch, Subscription
-from artemis.api.service.integers import INT64_MAX
 from artemis.errors import InvalidInput, Unavailable
 
 STREAM = "x-artemis-stream"

@@ -29,6 +29,8 @@ from starlette.status import WS_1008_POLICY_VIOLATION, WS_1011_INTERNAL_ERROR, W
 from starlette.types import Message, Scope
 from starlette.websockets import WebSocketDisconnect
 
+from artemis.api.common.errors import PermissionDenied
+from artemis.api.common.text import shown
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.json_bounds import bounded
@@ -48,8 +50,6 @@ from artemis.api.protocols.watch.common import (
     subscribe,
 )
 from artemis.api.service.discovery.feed import Behind, ChangeBatch, Subscription
-from artemis.api.service.errors import PermissionDenied
-from artemis.api.service.text import shown
 from artemis.errors import InvalidInput, Unavailable
 
 _PARAMETERS = ("since", "services", "from", "naming")

@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 
+from artemis.api.common.errors import PermissionDenied, RenewalDue, Unauthenticated
 from artemis.api.http.auth import credentials_of
 from artemis.api.protocols.xds.messages import Admit, Deny, Opened, StatusName
 from artemis.api.server.request_age import CERTIFICATE
 from artemis.api.service.access.guard import DENIALS, Grant, Guard
 from artemis.api.service.access.principal import ClientCredentials, Principal
-from artemis.api.service.errors import PermissionDenied, RenewalDue, Unauthenticated
 from artemis.api.service.operations import XDS
 from artemis.errors import ArtemisError
 

@@ -6,9 +6,9 @@ from typing import Literal
 
 import msgspec
 
+from artemis.access.actor import Actor
+from artemis.access.scopes import ServiceScope
 from artemis.api.protocols.common.watchers import Listener
-from artemis.auth.actor import Actor
-from artemis.auth.scopes import ServiceScope
 
 ALL_SERVICES = "*"
 """The name under which Envoy subscribes to the list of all services."""

@@ -38,7 +38,7 @@ from artemis.api.protocols.xds.messages import (
 )
 from artemis.api.protocols.xds.publisher import Publisher
 from artemis.api.service.discovery.consistency import is_current
-from artemis.api.service.reports.health import HealthFinding
+from artemis.api.service.findings import HealthFinding
 from artemis.consensus.tls.certificates import Certificates
 
 logger = logging.getLogger(__name__)

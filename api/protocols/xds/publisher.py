@@ -22,8 +22,8 @@ from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, joined, slices
 from artemis.catalog.roles import PRIMARY_TAG
 from artemis.changes import ALL_SOURCES
 from artemis.model import canonical
-from artemis.region_ids import plain_id
-from artemis.weights import DEFAULT_GROUP, group_name, own_weight
+from artemis.regions.ids import plain_id
+from artemis.traffic.weights import DEFAULT_GROUP, group_name, own_weight
 
 LOCALITY_CHARACTERS_MAX = 64
 """Regions and zones are truncated to this, so that a few instances cannot make a response too large."""

@@ -15,6 +15,7 @@ import grpc
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest
 from google.protobuf.message import DecodeError
 
+from artemis.api.common.text import shown
 from artemis.api.jobs.frames import frame
 from artemis.api.load.limits import LimitReached, ResourceLimits
 from artemis.api.protocols.common.watchers import ROWS_MAX
@@ -35,7 +36,6 @@ from artemis.api.protocols.xds.messages import (
 )
 from artemis.api.protocols.xds.resources import ENDPOINTS
 from artemis.api.protocols.xds.streams import SERVED_TYPES, Stream, StreamError, Topics, metadata_entry
-from artemis.api.service.text import shown
 
 if TYPE_CHECKING:
     from artemis.consensus.tls.certificates import RevocationLists

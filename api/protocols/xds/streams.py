@@ -16,6 +16,9 @@ from typing import NamedTuple
 
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest
 
+from artemis.access.actor import Actor
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.text import shown
 from artemis.api.load.limits import LimitReached, ResourceLimits
 from artemis.api.load.queue import Client
 from artemis.api.protocols.common.watchers import SERVICES_SHOWN, Listener
@@ -34,9 +37,6 @@ from artemis.api.protocols.xds.messages import (
 from artemis.api.protocols.xds.names import selectors_of
 from artemis.api.protocols.xds.resources import CLUSTER, ENDPOINTS, LISTENER
 from artemis.api.protocols.xds.service_config import parse_service_config
-from artemis.api.service.text import shown
-from artemis.auth.actor import Actor
-from artemis.auth.scopes import ServiceScope
 from artemis.errors import InvalidInput
 from artemis.model import canonical
 

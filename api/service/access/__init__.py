@@ -1,1 +1,1 @@
-"""Authentication, authorization, tokens and the audit log."""
+"""Authentication, authorization and the audit log. ``admin/`` writes tokens and issuers, from a higher layer."""

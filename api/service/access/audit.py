@@ -18,8 +18,8 @@ from typing import Final, Protocol
 
 import orjson
 
+from artemis.api.common.times import iso_time
 from artemis.api.config.settings import AuditSettings
-from artemis.api.service.times import iso_time
 from artemis.errors import Unavailable
 
 logger = logging.getLogger(__name__)

@@ -20,16 +20,16 @@ from typing import Final, Literal, cast
 
 from msgspec.structs import replace
 
+from artemis.access.scopes import ServiceScope
+from artemis.access.tokens import Permission, PrefixPermission, Token, TokenPermission
+from artemis.api.common.access.jwt_format import is_jwt
+from artemis.api.common.errors import PermissionDenied, Unauthenticated
+from artemis.api.common.text import shown
 from artemis.api.config.settings import AccessSettings
 from artemis.api.service.access.audit import Audit
 from artemis.api.service.access.authenticator import Authenticator, digest_of
-from artemis.api.service.access.jwt_format import is_jwt
 from artemis.api.service.access.principal import RANKS, ClientCredentials, Principal
-from artemis.api.service.errors import PermissionDenied, Unauthenticated
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.api.service.text import shown
-from artemis.auth.scopes import ServiceScope
-from artemis.auth.tokens import Permission, PrefixPermission, Token, TokenPermission
 from artemis.errors import Unavailable
 
 logger = logging.getLogger(__name__)

@@ -22,10 +22,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from artemis.access.issuers import Issuer
+from artemis.access.tokens import ExtendedToken, Token, Tokens, UseTokens
+from artemis.api.common.access.jwt_format import is_jwt
+from artemis.api.common.errors import Unauthenticated
 from artemis.api.config.settings import AccessSettings
 from artemis.api.load.limits import address_of
 from artemis.api.service.access.claims import ClaimIndex, matchable_claims
-from artemis.api.service.access.jwt_format import is_jwt
 from artemis.api.service.access.jwts import (
     JwtExpired,
     JwtVerifier,
@@ -38,10 +41,7 @@ from artemis.api.service.access.jwts import (
 from artemis.api.service.access.outdated_credentials import OutdatedCredentials
 from artemis.api.service.access.principal import NO_PERMISSION, RANKS, ClientCredentials, Policy, Principal
 from artemis.api.service.access.unknown_keys import FETCHES_TO_CONFIRM, UnknownKeys
-from artemis.api.service.errors import Unauthenticated
 from artemis.api.service.replicated_registry import JOB_EXTENSION_MS_MAX, ReplicatedRegistry
-from artemis.auth.issuers import Issuer
-from artemis.auth.tokens import ExtendedToken, Token, Tokens, UseTokens
 from artemis.errors import Unavailable
 
 logger = logging.getLogger(__name__)

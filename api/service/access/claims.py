@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 
-from artemis.auth.tokens import ExtendedToken
+from artemis.access.tokens import ExtendedToken
 
 Claims = Mapping[str, object]
 

@@ -15,17 +15,17 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from artemis.access.actor import Actor
+from artemis.access.scopes import ServiceScope
+from artemis.access.tokens import PREFIX_PERMISSIONS
+from artemis.api.common.errors import PermissionDenied, RenewalDue, Unauthenticated
 from artemis.api.load.queue import Client
 from artemis.api.service.access.auth import RESOURCE_CHARACTERS_MAX, Authorizer
 from artemis.api.service.access.principal import ClientCredentials, Principal
 from artemis.api.service.access.rate_limits import RateLimits
 from artemis.api.service.access.read_limits import has_narrowed, require_reads
-from artemis.api.service.errors import PermissionDenied, RenewalDue, Unauthenticated
 from artemis.api.service.operations import Operation
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.auth.actor import Actor
-from artemis.auth.scopes import ServiceScope
-from artemis.auth.tokens import PREFIX_PERMISSIONS
 from artemis.errors import ArtemisError, Unavailable
 
 DENIALS: Final = (Unauthenticated, PermissionDenied, Unavailable)

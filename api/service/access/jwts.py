@@ -20,19 +20,19 @@ from typing import Final
 
 import orjson
 
-from artemis.api.service.access.claims import Claims, claim_value, has_unverified_email
-from artemis.api.service.access.jwt_format import (
+from artemis.access.issuers import Issuer, SigningKey
+from artemis.api.common.access.jwt_format import (
     ALGORITHMS,
     JWT_BYTES_MAX,
     KEY_ID_CHARACTERS_MAX,
     URL_CHARACTERS_MAX,
     public_key,
 )
+from artemis.api.common.errors import Unauthenticated
+from artemis.api.common.text import shown
+from artemis.api.service.access.claims import Claims, claim_value, has_unverified_email
 from artemis.api.service.access.principal import Policy, Subject
 from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES, BoundedCache
-from artemis.api.service.errors import Unauthenticated
-from artemis.api.service.text import shown
-from artemis.auth.issuers import Issuer, SigningKey
 from artemis.errors import Unavailable
 
 SUBJECT_CHARACTERS_MAX: Final = 255

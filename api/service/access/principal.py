@@ -13,9 +13,9 @@ from typing import Final
 
 from msgspec import Struct
 
-from artemis.auth.actor import Actor
-from artemis.auth.scopes import ServiceScope
-from artemis.auth.tokens import PERMISSIONS, PrefixPermission, Token
+from artemis.access.actor import Actor
+from artemis.access.scopes import ServiceScope
+from artemis.access.tokens import PERMISSIONS, PrefixPermission, Token
 
 RANKS: Final[Mapping[str, int]] = {permission: rank for rank, permission in enumerate(PERMISSIONS)}
 NO_PERMISSION: Final = -1

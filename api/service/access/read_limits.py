@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable
 from itertools import filterfalse
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.errors import PermissionDenied, ReadDenied
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.principal import Principal
-from artemis.api.service.errors import PermissionDenied, ReadDenied
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, slices, weight
-from artemis.auth.scopes import ServiceScope
+from artemis.catalog.machines import machine_of
 from artemis.catalog.services import ServiceView
-from artemis.machines import machine_of
 from artemis.model import InstanceKey
 from artemis.registry import Registry
 

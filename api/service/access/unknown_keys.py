@@ -11,9 +11,9 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
+from artemis.access.issuers import Issuer
 from artemis.api.service.access.jwts import UnknownSigner
 from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES, BoundedCache
-from artemis.auth.issuers import Issuer
 
 FETCHES_TO_CONFIRM: Final = 2
 KEYS_BYTES_MAX: Final = 1024 * 1024

@@ -1,1 +1,1 @@
-"""Health checks: their definitions, their targets, their probers and the results of probes."""
+"""Health checks: who probes them, their results and verdicts, and the reports of TTL checks."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from hashlib import blake2b
 
-from artemis.health.table import Check
+from artemis.checks.table import Check
 
 
 def is_healthy(check: Check) -> bool:

@@ -6,7 +6,7 @@ from enum import IntEnum
 
 import msgspec
 
-from artemis.health.definitions import Outcome, ProbeReason
+from artemis.checks.definitions import Outcome, ProbeReason
 
 
 class TlsCause(IntEnum):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hashlib import blake2b
 
 from artemis.api.service.checks.results import TlsCause
-from artemis.health.definitions import NAME_CHARACTERS_MAX
+from artemis.checks.definitions import NAME_CHARACTERS_MAX
 from artemis.model import CheckStatus, canonical
 
 _REASONS = {

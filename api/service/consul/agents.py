@@ -13,33 +13,33 @@ from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.errors import NotFound, Rejected, StateConflict
+from artemis.api.common.foreign.consul import CheckRequest
+from artemis.api.common.text import shown
 from artemis.api.service.access.read_limits import may_read
+from artemis.api.service.checks.service import truncated_note
 from artemis.api.service.consul.draft import Draft, Write
 from artemis.api.service.consul.host_nodes import HostNodes, NodeMatch
 from artemis.api.service.consul.reading import Entry, Reading
 from artemis.api.service.consul.store import RegistrationStore
-from artemis.api.service.errors import NotFound, Rejected, StateConflict
-from artemis.api.service.native.consul import CheckRequest
-from artemis.api.service.registration.checks import truncated_note
 from artemis.api.service.registration.missed import MissedRenewals
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.api.service.text import shown
 from artemis.api.service.writes.losses import dismiss_loss_of
-from artemis.auth.scopes import ServiceScope
 from artemis.catalog import commands
 from artemis.catalog.commands import Register, Renew
+from artemis.catalog.machines import canonical_address
+from artemis.checks.commands import ReportTtl, TtlResult, TtlVerdict
+from artemis.checks.table import Check as RunningCheck
+from artemis.consul.index import OF_AGENTS, OF_UNKNOWN_HOSTS
+from artemis.consul.migration import NODES_SERVICE
+from artemis.consul.model import CheckExists, CheckReport, EditNode, Name, NodeCheck, ReportChecks, reference_to
+from artemis.consul.registrations import CHECK_PREFIX, CatalogNode, Check, Registration, Service, Status
+from artemis.consul.sweep import SERVICE_MAINTENANCE
 from artemis.errors import InvalidInput
-from artemis.evidence import Renewal
-from artemis.health.commands import ReportTtl, TtlResult, TtlVerdict
-from artemis.health.table import Check as RunningCheck
-from artemis.losses import ServiceLoss
-from artemis.machines import canonical_address
+from artemis.leases.evidence import Renewal
 from artemis.model import Record, canonical
-from artemis.nodes.index import OF_AGENTS, OF_UNKNOWN_HOSTS
-from artemis.nodes.migration import NODES_SERVICE
-from artemis.nodes.model import CheckExists, CheckReport, EditNode, Name, NodeCheck, ReportChecks, reference_to
-from artemis.nodes.registrations import CHECK_PREFIX, CatalogNode, Check, Registration, Service, Status
-from artemis.nodes.sweep import SERVICE_MAINTENANCE
+from artemis.outages.losses import ServiceLoss
 
 Kind = Literal["service", "check"]
 

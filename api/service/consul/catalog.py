@@ -13,6 +13,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from artemis.api.common.endpoints import endpoint_of
+from artemis.api.common.errors import NotFound, PermissionDenied, StateConflict
+from artemis.api.common.foreign.consul import url_host_of
+from artemis.api.common.text import shown
 from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.consul.agents import merged
 from artemis.api.service.consul.draft import Draft, Write
@@ -20,17 +24,13 @@ from artemis.api.service.consul.host_nodes import HostNodes
 from artemis.api.service.consul.reading import Entry, instances_on
 from artemis.api.service.consul.store import RegistrationStore
 from artemis.api.service.consul.unowned import UNOWNED, is_unowned
-from artemis.api.service.endpoints import endpoint_of
-from artemis.api.service.errors import NotFound, PermissionDenied, StateConflict
-from artemis.api.service.native.consul import url_host_of
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices, weight
-from artemis.api.service.text import shown
 from artemis.catalog.alarms import covers
+from artemis.consul.migration import NODES_SERVICE
+from artemis.consul.model import DeleteNode, Description, EditNode, Name, NodeCheck, NodeIs, edited, reference_to
+from artemis.consul.registrations import CatalogNode, Check, Registration, Service
 from artemis.model import Instance, canonical
-from artemis.nodes.migration import NODES_SERVICE
-from artemis.nodes.model import DeleteNode, Description, EditNode, Name, NodeCheck, NodeIs, edited, reference_to
-from artemis.nodes.registrations import CatalogNode, Check, Registration, Service
 
 NODE_ITSELF = ""
 """Stands for the node where a service id is expected."""

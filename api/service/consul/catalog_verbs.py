@@ -17,11 +17,11 @@ from artemis.api.service.consul.catalog import NODE_ITSELF, CatalogService, Cata
 from artemis.api.service.consul.draft import Draft
 from artemis.api.service.consul.reading import Entry
 from artemis.api.service.slicing import Slicer, weight
+from artemis.consul.model import Name, NodeIs
+from artemis.consul.registrations import CatalogNode, Check, Registration, Service
 from artemis.errors import ArtemisError
 from artemis.keys.verbs import PENDING
 from artemis.model import canonical
-from artemis.nodes.model import Name, NodeIs
-from artemis.nodes.registrations import CatalogNode, Check, Registration, Service
 from artemis.registry import Registry
 
 VERBS = ("get", "set", "cas", "delete", "delete-cas")

@@ -10,24 +10,24 @@ from uuid import NAMESPACE_DNS, uuid5
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from artemis.api.common.coordination import limits
+from artemis.api.common.errors import NotFound, StateConflict
+from artemis.api.common.foreign.consul import url_host_of
+from artemis.api.common.text import is_blank, shown
 from artemis.api.config.addresses import Url
 from artemis.api.service.access.auth import RESOURCE_CHARACTERS_MAX
 from artemis.api.service.consul.draft import Draft, Write
 from artemis.api.service.consul.host_nodes import HostNodes
 from artemis.api.service.consul.store import RegistrationStore
 from artemis.api.service.context import CallContext
-from artemis.api.service.coordination import limits
-from artemis.api.service.errors import NotFound, StateConflict
-from artemis.api.service.native.consul import url_host_of
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.api.service.text import is_blank, shown
 from artemis.api.service.writes.retries import idempotency_key
+from artemis.catalog.machines import canonical_address
+from artemis.consul.hosts import described_address
+from artemis.consul.model import DeclareHost, Description, EditNode, HostIs, NodeIs
+from artemis.consul.registrations import CatalogNode
 from artemis.errors import InvalidInput
-from artemis.machines import canonical_address
 from artemis.model import canonical
-from artemis.nodes.hosts import described_address
-from artemis.nodes.model import DeclareHost, Description, EditNode, HostIs, NodeIs
-from artemis.nodes.registrations import CatalogNode
 
 PAGE_BYTES_MAX = 1024 * 1024
 """A page of the list ends early when its nodes have this size."""

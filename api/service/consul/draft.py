@@ -11,6 +11,9 @@ from typing import NamedTuple
 
 from msgspec.structs import asdict, replace
 
+from artemis.api.common.errors import PermissionDenied, PreconditionFailed, Rejected, StateConflict
+from artemis.api.common.foreign.consul import CheckRequest, instance_of
+from artemis.api.common.text import shown
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.access.auth import RESOURCE_CHARACTERS_MAX
 from artemis.api.service.consul.nodes import member_entry, member_node
@@ -18,25 +21,22 @@ from artemis.api.service.consul.reading import Entry, Reading, instances_on
 from artemis.api.service.consul.shared import SharedServices
 from artemis.api.service.consul.unowned import is_unowned, split_edit
 from artemis.api.service.context import CallContext
-from artemis.api.service.errors import PermissionDenied, PreconditionFailed, Rejected, StateConflict
-from artemis.api.service.native.consul import CheckRequest, instance_of
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.api.service.text import shown
 from artemis.api.service.validation import Extras, InstanceRef, InstanceSpec, ItemFailure, WritePolicy
 from artemis.catalog.alarms import END_OF_ID, Scope, covers
 from artemis.catalog.commands import Unregister
+from artemis.catalog.machines import canonical_address
+from artemis.checks.commands import CheckedRegistration, RegisterChecked, ReportTtl, SetChecks, TtlResult
+from artemis.checks.definitions import CheckDefinition, address_fields
+from artemis.consul.migration import NODE_MAINTENANCE, NODES_SERVICE
+from artemis.consul.model import EditNode, HostIs, NodeEntry, NodeIs, RenewService
+from artemis.consul.registrations import CatalogNode, Registration, Status, decode
+from artemis.consul.sweep import SERVICE_MAINTENANCE, instance_target
 from artemis.deduplication import RequestId
-from artemis.health.commands import CheckedRegistration, RegisterChecked, ReportTtl, SetChecks, TtlResult
-from artemis.health.definitions import CheckDefinition, address_fields
-from artemis.losses import ServiceLoss
-from artemis.machines import canonical_address
-from artemis.management.edits import Begin, End, Manage
 from artemis.model import Instance, InstanceKey, Record, canonical
-from artemis.nodes.migration import NODE_MAINTENANCE, NODES_SERVICE
-from artemis.nodes.model import EditNode, HostIs, NodeEntry, NodeIs, RenewService
-from artemis.nodes.registrations import CatalogNode, Registration, Status, decode
-from artemis.nodes.sweep import SERVICE_MAINTENANCE, instance_target
+from artemis.outages.losses import ServiceLoss
 from artemis.part import Command
+from artemis.traffic.edits import Begin, End, Manage
 from artemis.transactions import Transaction
 
 POLICY = WritePolicy(placement="zone-if-given", clamp_ttl=True, unchecked_permanent="register")

@@ -13,22 +13,22 @@ from collections.abc import Sequence
 from ipaddress import ip_address
 from typing import NamedTuple
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.errors import PermissionDenied
+from artemis.api.common.text import shown
 from artemis.api.config.addresses import Url
 from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.consul.draft import Draft
 from artemis.api.service.consul.nodes import applies_within
 from artemis.api.service.consul.reading import Entry, instances_on
 from artemis.api.service.consul.unowned import UNOWNED, is_unowned
-from artemis.api.service.errors import PermissionDenied
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
-from artemis.api.service.text import shown
-from artemis.auth.scopes import ServiceScope
 from artemis.catalog.alarms import Scope
+from artemis.consul.migration import NODE_MAINTENANCE
+from artemis.consul.model import EditNode, HostIs, Name, NodeCheck, NodeEntry, NodeIs
+from artemis.consul.registrations import CatalogNode, Check
 from artemis.model import InstanceKey, canonical
-from artemis.nodes.migration import NODE_MAINTENANCE
-from artemis.nodes.model import EditNode, HostIs, Name, NodeCheck, NodeEntry, NodeIs
-from artemis.nodes.registrations import CatalogNode, Check
 from artemis.transactions import WORK_MAX
 
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from artemis.api.common.coordination.limits import NAME_BYTES_MAX
+from artemis.api.common.errors import PermissionDenied, SessionNotFound
 from artemis.api.service.access.principal import Principal
 from artemis.api.service.consul.draft import Write
 from artemis.api.service.consul.shared import SharedServices
 from artemis.api.service.context import CallContext
-from artemis.api.service.coordination.keys import audit_fields
-from artemis.api.service.coordination.limits import NAME_BYTES_MAX
 from artemis.api.service.coordination.wakeups import Topic
-from artemis.api.service.errors import PermissionDenied, SessionNotFound
+from artemis.api.service.keys.service import audit_fields
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE
 from artemis.api.service.writes.commit import commit

@@ -16,9 +16,9 @@ from artemis.api.service.consul.presenting import describe
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 from artemis.catalog.alarms import node_name_of
-from artemis.machines import canonical_address
+from artemis.catalog.machines import canonical_address
+from artemis.consul.registrations import CatalogNode, decode
 from artemis.model import Member, canonical
-from artemis.nodes.registrations import CatalogNode, decode
 
 
 class NodeAddresses:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from artemis.access.scopes import ServiceScope
 from artemis.api.config.addresses import Url
 from artemis.api.service.discovery.feed import NodeTopic, node_revision
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.auth.scopes import ServiceScope
 from artemis.catalog.alarms import END_OF_ID
+from artemis.consul.model import NodeCheck, NodeEntry
+from artemis.consul.registrations import CatalogNode
 from artemis.model import Member, canonical
-from artemis.nodes.model import NodeCheck, NodeEntry
-from artemis.nodes.registrations import CatalogNode
 
 MEMBERS_SERVICE = "consul"
 """The service under which Consul lists its servers, and Artemis its members."""

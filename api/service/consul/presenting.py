@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from uuid import NAMESPACE_DNS, uuid5
 
+from artemis.api.common.instance_states import State
 from artemis.api.service.discovery.routing import EMPTY_TABLE
-from artemis.api.service.instance_states import State
+from artemis.consul.registrations import CHECK_PREFIX, CatalogNode, Check, Registration, Service, consul_id
 from artemis.model import Record, is_available
-from artemis.nodes.registrations import CHECK_PREFIX, CatalogNode, Check, Registration, Service, consul_id
 
 
 def describe(record: Record) -> Registration | None:

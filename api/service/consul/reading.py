@@ -11,20 +11,20 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.errors import StateConflict
+from artemis.api.common.text import shown
 from artemis.api.service.checks.text import check_name
 from artemis.api.service.consul.presenting import describe
-from artemis.api.service.errors import StateConflict
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
-from artemis.api.service.text import shown
-from artemis.auth.scopes import ServiceScope
 from artemis.catalog.alarms import node_name_of
 from artemis.catalog.commands import InstanceIs
-from artemis.health.definitions import CheckDefinition
-from artemis.machines import canonical_address
+from artemis.catalog.machines import canonical_address
+from artemis.checks.definitions import CheckDefinition
+from artemis.consul.model import Description, Name, NameCount, NodeAddressIs, NodeCheck, NodeCheckCount, NodeEntry
+from artemis.consul.registrations import STATUS_OF, Registration, Status, decode, is_leased
 from artemis.model import InstanceKey, Record, canonical, is_available
-from artemis.nodes.model import Description, Name, NameCount, NodeAddressIs, NodeCheck, NodeCheckCount, NodeEntry
-from artemis.nodes.registrations import STATUS_OF, Registration, Status, decode, is_leased
 from artemis.part import Precondition
 from artemis.registry import Registry
 

@@ -7,6 +7,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.coordination import limits
 from artemis.api.service.access.principal import Principal
 from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.consul.agents import Host
@@ -16,11 +18,9 @@ from artemis.api.service.consul.keys import EMPTY_INDEX
 from artemis.api.service.consul.reading import instances_on
 from artemis.api.service.consul.shared import SharedServices
 from artemis.api.service.context import read_barrier
-from artemis.api.service.coordination import limits
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import slices
 from artemis.api.service.writes.retries import earlier_result
-from artemis.auth.scopes import ServiceScope
 from artemis.coordination.model import CheckTie, Session, SessionTerms
 from artemis.coordination.ties import status_of
 from artemis.errors import ArtemisError, InvalidInput

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from artemis.api.service.access.auth import Authorizer
+from artemis.api.service.checks.service import CheckService
 from artemis.api.service.clock import WallClock
-from artemis.api.service.coordination.keys import KeyService
 from artemis.api.service.coordination.sessions import SessionService
-from artemis.api.service.registration.checks import CheckService
+from artemis.api.service.keys.service import KeyService
 from artemis.api.service.registration.service import RegistrationService
 from artemis.api.service.traffic.service import TrafficService
 from artemis.api.service.validation import WriteValidator

@@ -12,8 +12,8 @@ from typing import Final
 
 from artemis.api.load.processes import Processes
 from artemis.api.service.clock import WallClock
+from artemis.api.service.findings import HealthFinding
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.api.service.reports.health import HealthFinding
 from artemis.errors import Unavailable
 
 FINDING_MS: Final = 10 * 60_000

@@ -7,23 +7,23 @@ from functools import partial
 from operator import attrgetter
 from typing import NamedTuple
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.errors import PermissionDenied
 from artemis.api.config.settings import HttpSettings
+from artemis.api.service.checks.service import TTL_BATCH_MAX
 from artemis.api.service.consul.draft import Draft, Write
 from artemis.api.service.consul.reading import Reading
 from artemis.api.service.consul.shared import SharedServices
 from artemis.api.service.context import CallContext, read_barrier
-from artemis.api.service.errors import PermissionDenied
 from artemis.api.service.pacing import patience_s
 from artemis.api.service.registration.batching import Batcher
-from artemis.api.service.registration.checks import TTL_BATCH_MAX
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.traffic.sweeps import wait_for_sweep
 from artemis.api.service.writes.commit import Outdated, commit, update
 from artemis.api.service.writes.retries import earlier_result
-from artemis.auth.scopes import ServiceScope
-from artemis.health.commands import TtlVerdict
-from artemis.health.table import Check
-from artemis.nodes.model import CheckReport, DeclareHost, DeleteNode, EditNode, ReportChecks
+from artemis.checks.commands import TtlVerdict
+from artemis.checks.table import Check
+from artemis.consul.model import CheckReport, DeclareHost, DeleteNode, EditNode, ReportChecks
 from artemis.outcomes import Reported, Transacted
 
 _node_sweep = attrgetter("nodes.sweep")

@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from artemis.api.common.errors import PermissionDenied, Rejected
 from artemis.api.service.consul.catalog import CatalogService
 from artemis.api.service.consul.catalog_verbs import CatalogEvaluation, CatalogResult, CatalogVerb, VerbFailed
 from artemis.api.service.consul.draft import Draft, Write
 from artemis.api.service.consul.keys import ConsulKeys, verb_audit_fields
 from artemis.api.service.consul.shared import SharedServices
 from artemis.api.service.consul.store import RegistrationStore
-from artemis.api.service.errors import PermissionDenied, Rejected
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer
 from artemis.errors import ArtemisError

@@ -10,8 +10,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from artemis.catalog.alarms import Scope
+from artemis.consul.model import EditNode, NodeCheck, NodeEntry
 from artemis.model import canonical
-from artemis.nodes.model import EditNode, NodeCheck, NodeEntry
 
 UNOWNED: Scope = ("",)
 """The empty prefix covers every service, and no token has it."""

@@ -1,1 +1,1 @@
-"""Sessions, locks, primaries and keys."""
+"""Sessions, locks and primaries, and the waiting that keys share with them."""

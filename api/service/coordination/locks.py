@@ -10,11 +10,14 @@ from functools import partial
 from itertools import islice
 from operator import attrgetter
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.coordination import limits
+from artemis.api.common.errors import PermissionDenied, SessionNotFound
+from artemis.api.common.text import shown
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.principal import Principal
 from artemis.api.service.context import CallContext, read_barrier
-from artemis.api.service.coordination import limits
 from artemis.api.service.coordination.sessions import SessionService
 from artemis.api.service.coordination.views import (
     ClaimInfo,
@@ -25,15 +28,12 @@ from artemis.api.service.coordination.views import (
     readable_claims,
 )
 from artemis.api.service.coordination.wakeups import Topic, Wait, Wakeups
-from artemis.api.service.errors import PermissionDenied, SessionNotFound
-from artemis.api.service.history import EventFilter, Position
+from artemis.api.service.event_filters import EventFilter, Position
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE, slices
-from artemis.api.service.text import shown
 from artemis.api.service.work import pause
 from artemis.api.service.writes.commit import commit
 from artemis.api.service.writes.retries import idempotency_key
-from artemis.auth.scopes import ServiceScope
 from artemis.coordination.commands import Acquire, Detach, Release, Revoke
 from artemis.coordination.model import WAITERS_MAX, LockClaim, elected_service, primary_lock
 from artemis.errors import InvalidInput

@@ -8,15 +8,15 @@ from __future__ import annotations
 from heapq import nsmallest
 from itertools import islice
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.coordination import limits
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.context import CallContext
-from artemis.api.service.coordination import limits
 from artemis.api.service.coordination.views import PrimaryInfo
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import Slicer
 from artemis.api.service.writes.commit import commit
 from artemis.api.service.writes.retries import idempotency_key
-from artemis.auth.scopes import ServiceScope
 from artemis.coordination.commands import MovePrimary, SetElection
 from artemis.model import InstanceKey, canonical
 from artemis.outcomes import Coordinated

@@ -6,15 +6,15 @@ from uuid import uuid4
 
 from msgspec.structs import replace
 
+from artemis.api.common.coordination import limits
+from artemis.api.common.errors import PermissionDenied, SessionNotFound
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.principal import Principal
 from artemis.api.service.context import CallContext, read_barrier
-from artemis.api.service.coordination import limits
 from artemis.api.service.coordination.views import ClaimInfo, SessionInfo, is_lock_readable, readable_claims
 from artemis.api.service.coordination.wakeups import Topic, Wait, Wakeups
 from artemis.api.service.discovery.watches import Since, WatchService
-from artemis.api.service.errors import PermissionDenied, SessionNotFound
 from artemis.api.service.registration.renewals import RenewalBatcher
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE

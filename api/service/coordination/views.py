@@ -10,9 +10,9 @@ from typing import Annotated, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
+from artemis.access.scopes import ServiceScope
 from artemis.api.service.access.read_limits import may_read
-from artemis.api.service.history import ActorInfo
-from artemis.auth.scopes import ServiceScope
+from artemis.api.service.event_filters import ActorInfo
 from artemis.coordination.model import ClaimState, EventType, LockClaim, RevocationReason, elected_service
 from artemis.keys.model import KeyEntry
 from artemis.keys.reversals import Obstacle

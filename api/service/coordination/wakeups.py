@@ -14,8 +14,8 @@ from typing import Literal, NamedTuple
 from artemis.api.load.queue import WorkQueue
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.waiters import TIMER_SECONDS, WaiterIndex
+from artemis.common.ring import Compacted
 from artemis.registry import Registry
-from artemis.ring import Compacted
 
 MATCHES_MAX = 20_000
 """If matching the written keys against the prefixes would take more steps, all watchers of keys are woken instead."""

@@ -15,10 +15,10 @@ from artemis.api.service.slicing import slices
 from artemis.catalog.services import ServiceView, Version
 from artemis.changes import ALL_SOURCES, LOCAL, Change, Compacted, RoutesChange, Sources
 from artemis.leases.table import LeaseTerm, renewed_ms
-from artemis.management.part import Management
-from artemis.management.routing import ScopedName
 from artemis.model import InstanceKey, Member
-from artemis.weights import CANARY
+from artemis.traffic.part import Management
+from artemis.traffic.routing import ScopedName
+from artemis.traffic.weights import CANARY
 
 
 class RecentChanges(NamedTuple):

@@ -22,16 +22,16 @@ from operator import attrgetter
 from sys import getsizeof
 from typing import Literal, NamedTuple, get_args
 
+from artemis.access.actor import Actor
 from artemis.api.load.grid import on_grid
 from artemis.api.load.limits import ResourceLimits
 from artemis.api.load.queue import Account, Client
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import chunks
 from artemis.api.service.waiters import TIMER_SECONDS, SharedTimers, WaiterIndex
-from artemis.auth.actor import Actor
 from artemis.changes import ALL_SOURCES, IMPORTED, LOCAL, Change, Compacted, Sources
 from artemis.model import Source
-from artemis.region_ids import suffix_of
+from artemis.regions.ids import suffix_of
 from artemis.registry import Registry
 
 _by_revision = attrgetter("revision")

@@ -16,7 +16,7 @@ from math import inf
 from time import monotonic
 from types import MappingProxyType
 
-from artemis.backoff import ExponentialBackoff
+from artemis.common.backoff import ExponentialBackoff
 from artemis.model import Instance, Record, key_of
 
 logger = logging.getLogger(__name__)

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.text import shown
 from artemis.api.service.clock import WallClock
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.api.service.text import shown
-from artemis.auth.scopes import ServiceScope
 from artemis.consensus.status import UNKNOWN_MS
 from artemis.errors import InvalidInput, Unavailable
 from artemis.model import canonical

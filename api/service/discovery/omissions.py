@@ -9,9 +9,9 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import Literal
 
-from artemis.api.service.endpoints import endpoint_of
-from artemis.api.service.native.consul import decode
-from artemis.api.service.native.eureka import stored_fields
+from artemis.api.common.endpoints import endpoint_of
+from artemis.api.common.foreign.consul import decode
+from artemis.api.common.foreign.eureka import stored_fields
 from artemis.model import Instance, Record
 
 SkipReason = Literal["no-host", "no-port", "host-name", "service-id"]

@@ -5,7 +5,7 @@ All protocols, reports and explanations read this table, so that they agree.
 The state machine has already decided whatever has to change at the same revision on all nodes: pull-outs (drains), the
 verdicts of checks and Consul nodes, protection (Eureka's self-preservation), and the regions of a failover. The table
 combines those with an instance's own status into one ``State``, and applies the route rule to the instances that get
-traffic. The Python client applies the rule with the same code, ``artemis.weights``.
+traffic. The Python client applies the rule with the same code, ``artemis.traffic.weights``.
 
 Rows are computed on demand, because views cache what they have encoded and rarely need the table at all.
 """
@@ -19,17 +19,17 @@ from typing import NamedTuple
 
 import msgspec
 
+from artemis.api.common.endpoints import Scheme, address_of, endpoint_of
+from artemis.api.common.foreign.consul import decode
+from artemis.api.common.foreign.metadata import metadata_of, tags_of
+from artemis.api.common.instance_states import State
 from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES, BoundedCache
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.discovery.omissions import Requirement
-from artemis.api.service.endpoints import Scheme, address_of, endpoint_of
-from artemis.api.service.instance_states import State
-from artemis.api.service.native.consul import decode
-from artemis.api.service.native.metadata import metadata_of, tags_of
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 from artemis.catalog.services import ServiceView
 from artemis.model import Instance, Record, canonical, is_available
-from artemis.weights import CANARY, WEIGHT_MAX, Pools, Rule, TrafficSplit, integer_weights, own_weight
+from artemis.traffic.weights import CANARY, WEIGHT_MAX, Pools, Rule, TrafficSplit, integer_weights, own_weight
 
 NO_RULE = "none"
 """The rule name with which a caller asks for the instances' own weights."""

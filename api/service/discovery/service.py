@@ -8,20 +8,20 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from itertools import chain
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.errors import PermissionDenied
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.principal import Principal
 from artemis.api.service.access.read_limits import readable, require_reads
 from artemis.api.service.discovery.consistency import ReadConsistency, ReadOptions, ReadResult
 from artemis.api.service.discovery.imports import ImportReads
-from artemis.api.service.errors import PermissionDenied
 from artemis.api.service.placement import Placement
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import slices
-from artemis.auth.scopes import ServiceScope
 from artemis.catalog.services import ServiceView
 from artemis.changes import IMPORTED, LOCAL, Change, Compacted
 from artemis.model import Instance, canonical
-from artemis.region_ids import suffix_of
+from artemis.regions.ids import suffix_of
 
 
 def has_instances(service: ServiceView) -> bool:

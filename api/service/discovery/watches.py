@@ -11,12 +11,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Literal
 
+from artemis.access.actor import Actor
 from artemis.api.load.queue import Client
 from artemis.api.service.context import Deadline, read_barrier
 from artemis.api.service.discovery.consistency import require_ready
 from artemis.api.service.discovery.feed import ChangeBatch, ChangeFeed, Subscription
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.auth.actor import Actor
 from artemis.errors import Unavailable
 
 NOW: Literal["now"] = "now"

@@ -13,11 +13,8 @@ from typing import NamedTuple
 
 from msgspec.structs import asdict, replace
 
-from artemis.api.service.access.auth import Authorizer
-from artemis.api.service.clock import WallClock
-from artemis.api.service.context import CallContext
-from artemis.api.service.errors import NotFound, PermissionDenied, PreconditionFailed
-from artemis.api.service.native.eureka import (
+from artemis.api.common.errors import NotFound, PermissionDenied, PreconditionFailed
+from artemis.api.common.foreign.eureka import (
     EUREKA_FIELDS,
     PROTOCOL,
     EurekaFields,
@@ -27,6 +24,9 @@ from artemis.api.service.native.eureka import (
     stored_fields,
     with_common_fields,
 )
+from artemis.api.service.access.auth import Authorizer
+from artemis.api.service.clock import WallClock
+from artemis.api.service.context import CallContext
 from artemis.api.service.registration.service import RegistrationService, WriteResult, not_registered
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.traffic.service import TrafficService
@@ -36,14 +36,14 @@ from artemis.api.service.writes.commit import Outdated, commit, optimistic, upda
 from artemis.api.service.writes.losses import dismiss_loss_of
 from artemis.api.service.writes.retries import earlier_result, idempotency_key
 from artemis.catalog.commands import InstanceIs, Renew, Unregister
+from artemis.checks.commands import RegisterChecked
 from artemis.errors import ArtemisError
-from artemis.evidence import Renewal
-from artemis.health.commands import RegisterChecked
-from artemis.management.edits import Begin, End, Manage
-from artemis.management.model import Target
+from artemis.leases.evidence import Renewal
 from artemis.model import Instance, InstanceKey, NativeRegistration, Record, canonical
 from artemis.outcomes import FullShare, Transacted
 from artemis.part import Command
+from artemis.traffic.edits import Begin, End, Manage
+from artemis.traffic.model import Target
 from artemis.transactions import Transaction
 
 POLICY = WritePolicy(placement="zone-if-given", clamp_ttl=True)

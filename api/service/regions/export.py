@@ -14,20 +14,20 @@ from weakref import finalize
 
 import msgspec
 
+from artemis.access.actor import Actor
+from artemis.access.tokens import Token
+from artemis.api.common.errors import Unauthenticated
+from artemis.api.common.foreign.eureka import PROTOCOL as EUREKA
+from artemis.api.common.text import whole_number
 from artemis.api.config.settings import HttpSettings
 from artemis.api.load.processes import Usage
 from artemis.api.service.context import Deadline, read_barrier
 from artemis.api.service.discovery.consistency import is_current
 from artemis.api.service.discovery.feed import ChangeFeed
-from artemis.api.service.errors import Unauthenticated
-from artemis.api.service.native.eureka import PROTOCOL as EUREKA
 from artemis.api.service.regions.marks import Marks, digest_of
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
-from artemis.api.service.text import whole_number
 from artemis.api.service.waiters import TIMER_SECONDS
-from artemis.auth.actor import Actor
-from artemis.auth.tokens import Token
 from artemis.catalog.services import ServiceView
 from artemis.changes import OWN, Change, Compacted, InstanceChange
 from artemis.errors import InvalidInput, Unavailable

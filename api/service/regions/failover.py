@@ -7,22 +7,22 @@ from heapq import nsmallest
 from itertools import chain
 from typing import NamedTuple
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.text import shown
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer
-from artemis.api.service.text import shown
 from artemis.api.service.writes.commit import commit, existed, optimistic
 from artemis.api.service.writes.retries import idempotency_key
-from artemis.auth.scopes import ServiceScope
 from artemis.errors import InvalidInput
-from artemis.management.model import Author
 from artemis.model import canonical
 from artemis.outcomes import Transacted
-from artemis.region_ids import plain_id
 from artemis.regions.commands import ALL_SERVICES, POLICY_REGIONS_MAX, SetFailover
 from artemis.regions.failover import Policy, RegionInUse
+from artemis.regions.ids import plain_id
+from artemis.traffic.model import Author
 
 
 class FailoverEffect(NamedTuple):

@@ -16,27 +16,26 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from artemis.access.actor import Actor
+from artemis.access.tokens import DeleteToken, PutToken, Token, put_token
+from artemis.api.common.errors import NotFound, StateConflict
+from artemis.api.common.text import shown
 from artemis.api.config.addresses import Url
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.access.auth import new_secret
 from artemis.api.service.access.authenticator import digest_of
 from artemis.api.service.clock import WallClock
 from artemis.api.service.context import CallContext, Deadline, read_barrier
-from artemis.api.service.errors import NotFound, StateConflict
 from artemis.api.service.regions.export import URLS_MAX, member_urls
 from artemis.api.service.regions.links import URL_CHARACTERS_MAX, Endpoint
 from artemis.api.service.replicated_registry import JOB_EXTENSION_MS_MAX, ReplicatedRegistry
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE, Slicer
-from artemis.api.service.text import shown
 from artemis.api.service.writes.commit import Outdated, commit, existed, optimistic, update
 from artemis.api.service.writes.retries import earlier_result, idempotency_key
 from artemis.api.service.writes.token_creation import create_token, unchanged
-from artemis.auth.actor import Actor
-from artemis.auth.tokens import DeleteToken, PutToken, Token, put_token
 from artemis.errors import ArtemisError, InvalidInput
 from artemis.model import canonical
 from artemis.outcomes import Transacted
-from artemis.region_ids import is_region_name
 from artemis.regions.commands import (
     IMPORT_INSTANCES_DEFAULT,
     DeleteImport,
@@ -45,6 +44,7 @@ from artemis.regions.commands import (
     LinkSettings,
     PutImport,
 )
+from artemis.regions.ids import is_region_name
 from artemis.regions.imports import Import
 
 EXPORT_PREFIX = "export-"

@@ -14,13 +14,13 @@ from unicodedata import is_normalized
 
 import msgspec
 
-from artemis.api.service.endpoints import PORT_MAX, parse_host
-from artemis.api.service.native.consul import LEASED
-from artemis.api.service.native.eureka import EUREKA_FIELDS
-from artemis.api.service.text import shown, whole_number
+from artemis.api.common.endpoints import PORT_MAX, parse_host
+from artemis.api.common.foreign.consul import LEASED
+from artemis.api.common.foreign.eureka import EUREKA_FIELDS
+from artemis.api.common.text import shown, whole_number
 from artemis.api.service.validation import InstanceSpec
-from artemis.management.routes import WEIGHT_MAX
 from artemis.model import Instance, NativeRegistration, Record
+from artemis.traffic.routes import WEIGHT_MAX
 
 WARNINGS_MAX = 8
 """Maximum number of warnings per request and kind (fields, values), and of ignored field names stored per instance."""

@@ -11,9 +11,9 @@ from contextlib import suppress
 from artemis.api.load.limits import ResourceLimits
 from artemis.api.service.context import CallContext
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.catalog.machines import origin_of
 from artemis.errors import ArtemisError, Unavailable
-from artemis.evidence import Renewal
-from artemis.machines import origin_of
+from artemis.leases.evidence import Renewal
 from artemis.model import InstanceKey
 
 TIMEOUT_MS_MIN = 200

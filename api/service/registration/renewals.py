@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
+from artemis.api.common.foreign.java import COPY_PROTOCOL
 from artemis.api.service.context import CallContext, Deadline
-from artemis.api.service.native.java import COPY_PROTOCOL
 from artemis.api.service.pacing import patience_s
 from artemis.api.service.registration.batching import Batch, Batcher
 from artemis.api.service.replicated_registry import ReplicatedRegistry

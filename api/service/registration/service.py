@@ -16,12 +16,12 @@ from functools import partial
 from msgspec import Struct
 from msgspec.structs import asdict, astuple
 
+from artemis.api.common.checks.specs import CHECK_METADATA
+from artemis.api.common.errors import NotFound, PermissionDenied, Rejected
+from artemis.api.common.foreign.eureka import EUREKA_FIELDS
 from artemis.api.config.settings import HttpSettings
-from artemis.api.service.checks.specs import CHECK_METADATA
 from artemis.api.service.context import CallContext
 from artemis.api.service.discovery.consistency import ReadConsistency
-from artemis.api.service.errors import NotFound, PermissionDenied, Rejected
-from artemis.api.service.native.eureka import EUREKA_FIELDS
 from artemis.api.service.registration.input_warnings import WarningReason, remember_ignored
 from artemis.api.service.registration.missed import MissedRenewals
 from artemis.api.service.registration.renewals import RenewalBatcher, RenewedLeases
@@ -39,11 +39,11 @@ from artemis.api.service.validation import (
 from artemis.api.service.writes.commit import commit
 from artemis.api.service.writes.retries import idempotency_key
 from artemis.catalog.commands import Condition, Register, Registration, Unregister, UnregisterCrashed
+from artemis.checks.commands import CheckedRegistration, RegisterChecked
+from artemis.checks.definitions import INSTANCE_CHECKS_MAX, CheckDefinition, address_fields
 from artemis.deduplication import RequestId
 from artemis.errors import Unavailable
-from artemis.evidence import Renewal
-from artemis.health.commands import CheckedRegistration, RegisterChecked
-from artemis.health.definitions import INSTANCE_CHECKS_MAX, CheckDefinition, address_fields
+from artemis.leases.evidence import Renewal
 from artemis.model import Instance, InstanceKey, NativeRegistration, Record, identity
 from artemis.outcomes import Conflict, Registered, Unregistered
 

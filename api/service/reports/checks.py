@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from typing import NamedTuple
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.checks.targets import describe_target
 from artemis.api.service.access.read_limits import may_read
-from artemis.api.service.checks.targets import describe_target
+from artemis.api.service.checks.service import CheckView, view_of
 from artemis.api.service.checks.text import status_text
-from artemis.api.service.registration.checks import CheckView, view_of
-from artemis.api.service.reports.sorting import Cursor, first_rows
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, MEDIUM_BATCH_SIZE, slices
-from artemis.auth.scopes import ServiceScope
-from artemis.health.table import Check
+from artemis.api.service.sorting import Cursor, first_rows
+from artemis.checks.table import Check
 from artemis.model import Verdict, canonical
 from artemis.registry import Registry
 

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from artemis import ownership
+from artemis.access import issuers, tokens
 from artemis.api.service.traffic import edit_limits
-from artemis.auth import issuers, tokens
+from artemis.apply import ownership
+from artemis.checks.part import check_quotas
+from artemis.checks.table import RATE_UNIT
 from artemis.coordination import primaries
-from artemis.health.part import check_quotas
-from artemis.health.table import RATE_UNIT
-from artemis.management import part as management
 from artemis.regions import commands as regions
 from artemis.registry import Registry
 from artemis.teams import model as teams
+from artemis.traffic import part as management
 
 WARNING_SHARE = 0.8
 

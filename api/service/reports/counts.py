@@ -18,14 +18,14 @@ from weakref import ref
 
 from msgspec import Struct
 
+from artemis.api.common.instance_states import State
 from artemis.api.service.discovery.routing import RoutingTable, rule_of
-from artemis.api.service.instance_states import State
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, slices, total_weight
 from artemis.catalog.services import ServiceView
 from artemis.changes import IMPORTED, LOCAL, Compacted
+from artemis.consul.migration import NODES_SERVICE
 from artemis.model import canonical
-from artemis.nodes.migration import NODES_SERVICE
 from artemis.registry import Registry
 
 FOLLOW_INTERVAL_S = 1.0

@@ -10,34 +10,34 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple, cast
 
+from artemis.access.actor import Actor
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.checks.targets import describe_target
+from artemis.api.common.endpoints import address_of, endpoint_of
+from artemis.api.common.instance_states import State
+from artemis.api.common.text import counted, shown
+from artemis.api.common.times import prose_time
 from artemis.api.service import crashes
 from artemis.api.service.access.read_limits import machines_in, may_read, readable
-from artemis.api.service.checks.targets import describe_target
 from artemis.api.service.checks.text import status_text
 from artemis.api.service.clock import WallClock
 from artemis.api.service.discovery.omissions import explain_omission
 from artemis.api.service.discovery.routing import EMPTY_TABLE, Router, RoutingTable
 from artemis.api.service.discovery.service import has_instances
-from artemis.api.service.endpoints import address_of, endpoint_of
-from artemis.api.service.history import actor_suffix
-from artemis.api.service.instance_states import State
+from artemis.api.service.event_filters import actor_suffix
 from artemis.api.service.registration.input_warnings import warnings_of
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices
 from artemis.api.service.spelling import closest_name
-from artemis.api.service.text import counted, shown
-from artemis.api.service.times import prose_time
-from artemis.auth.actor import Actor
-from artemis.auth.scopes import ServiceScope
 from artemis.catalog.alarms import node_name_of
 from artemis.catalog.copies import mark_of
+from artemis.catalog.machines import canonical_address, machine_of
+from artemis.catalog.worker_ids import configured_id, worker_prefix
 from artemis.changes import IMPORTED, OWN, InstanceChange
-from artemis.health.table import Check
-from artemis.machines import canonical_address, machine_of
-from artemis.management.model import PULL_OUT, Target, TrafficOperation
+from artemis.checks.table import Check
 from artemis.model import Instance, InstanceKey, Record, canonical, is_available
 from artemis.registry import Registry
-from artemis.weights import CANARY, own_weight
-from artemis.worker_ids import configured_id, worker_prefix
+from artemis.traffic.model import PULL_OUT, Target, TrafficOperation
+from artemis.traffic.weights import CANARY, own_weight
 
 FINDINGS_MAX = 100
 OMISSIONS_MAX = 5

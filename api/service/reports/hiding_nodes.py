@@ -11,15 +11,15 @@ from contextlib import aclosing
 from itertools import chain
 from typing import NamedTuple
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.text import shown
 from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.registration.input_warnings import InputWarning
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, weight
-from artemis.api.service.text import shown
-from artemis.auth.scopes import ServiceScope
 from artemis.catalog.alarms import node_name_of
+from artemis.consul.model import NodeCheck, NodeEntry
 from artemis.model import Instance, Record, canonical
-from artemis.nodes.model import NodeCheck, NodeEntry
 
 FAILURES_MAX = 20
 SEARCH_TIMEOUT_S = 0.1

@@ -15,13 +15,14 @@ from typing import Annotated, Literal, NamedTuple, TypeVar
 from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.instance_states import State
+from artemis.api.common.text import shown
 from artemis.api.service.access.read_limits import readable
 from artemis.api.service.clock import WallClock
 from artemis.api.service.discovery.routing import RoutingTable, warns
-from artemis.api.service.instance_states import State
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.counts import ServiceCounter, StateCounts, is_dismissed
-from artemis.api.service.reports.sorting import Cursor, Sort, first_rows, health_rank
 from artemis.api.service.slicing import (
     LIGHT_BATCH_SIZE,
     MEDIUM_BATCH_SIZE,
@@ -31,17 +32,16 @@ from artemis.api.service.slicing import (
     total_weight,
     weight,
 )
+from artemis.api.service.sorting import Cursor, Sort, first_rows, health_rank
 from artemis.api.service.teams.usage import owner_of
-from artemis.api.service.text import shown
-from artemis.auth.scopes import ServiceScope
+from artemis.catalog.machines import machine_of
 from artemis.catalog.part import Catalog
 from artemis.catalog.services import ServiceView
+from artemis.catalog.worker_ids import configured_id, worker_prefix
 from artemis.errors import InvalidInput
-from artemis.machines import machine_of
-from artemis.management.model import DEFAULT_GROUP
 from artemis.model import Instance, InstanceHealth, Record, canonical, is_available
 from artemis.teams.model import NO_TEAM
-from artemis.worker_ids import configured_id, worker_prefix
+from artemis.traffic.model import DEFAULT_GROUP
 
 ROWS_MAX = 1_000
 

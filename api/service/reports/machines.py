@@ -7,21 +7,21 @@ from typing import Annotated
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.instance_states import State
 from artemis.api.service.access.read_limits import may_read, readable
 from artemis.api.service.discovery.routing import RoutingTable
-from artemis.api.service.instance_states import State
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.counts import ServiceCounter
 from artemis.api.service.reports.inventory import InventoryQuery, paginate_sorted
-from artemis.api.service.reports.sorting import Cursor, health_rank
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, chunks, slices, total_weight
-from artemis.auth.scopes import ServiceScope
+from artemis.api.service.sorting import Cursor, health_rank
+from artemis.catalog.machines import machine_of
 from artemis.catalog.part import Catalog, machine_bucket
 from artemis.catalog.services import ServiceView
-from artemis.machines import machine_of
-from artemis.management.model import Target
 from artemis.model import Instance, Record, canonical
 from artemis.registry import Registry
+from artemis.traffic.model import Target
 
 MACHINE_COLUMNS = ("address", "name", "zone", "up", "health")
 """The columns by which the list can be sorted."""

@@ -9,8 +9,10 @@ from collections.abc import Sequence
 
 from msgspec.structs import astuple
 
-from artemis.api.service.events.matching import HistoryQuery
-from artemis.api.service.events.model import (
+from artemis.api.common.text import change_text, shown
+from artemis.api.service.event_filters import EventFilter, actor_suffix
+from artemis.api.service.history.matching import HistoryQuery
+from artemis.api.service.history.model import (
     LOG_ROW,
     REVISION,
     DeletedToken,
@@ -20,11 +22,9 @@ from artemis.api.service.events.model import (
     Row,
     RuleEvent,
 )
-from artemis.api.service.events.search import HistorySearch
-from artemis.api.service.history import EventFilter, actor_suffix
+from artemis.api.service.history.search import HistorySearch
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.diagnosis import FINDINGS_MAX, Finding, count_finding, format_time, removal_finding
-from artemis.api.service.text import change_text, shown
 from artemis.model import InstanceKey, canonical
 
 _CAUSES = {

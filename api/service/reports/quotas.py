@@ -14,15 +14,15 @@ from typing import Any
 from msgspec.msgpack import encode
 from msgspec.structs import replace
 
+from artemis.api.common.text import shown
 from artemis.api.service.clock import WallClock
+from artemis.api.service.findings import HealthFinding
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.cluster_limits import quota_warnings
-from artemis.api.service.reports.health import HealthFinding
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE, MEDIUM_BATCH_SIZE, Slicer, chunks, slices
-from artemis.api.service.text import shown
-from artemis.management.table import Table
-from artemis.ownership import Ownership, record_size
+from artemis.apply.ownership import Ownership, record_size
 from artemis.registry import Registry
+from artemis.traffic.table import Table
 
 NAMES_MAX = 3
 CACHE_MS = 30_000

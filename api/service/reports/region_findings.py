@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from artemis.api.common.text import shown
 from artemis.api.service.discovery.imports import import_status
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.diagnosis import Finding
-from artemis.api.service.text import shown
 from artemis.consensus.status import UNKNOWN_MS
 from artemis.model import canonical
-from artemis.region_ids import suffix_of
 from artemis.regions.failover import FAILBACK_AFTER_MS, Policy
+from artemis.regions.ids import suffix_of
 
 
 def region_findings(node: ReplicatedRegistry, service: str, now_ms: int) -> Iterator[Finding]:

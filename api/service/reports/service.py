@@ -6,27 +6,27 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 from itertools import islice
 from typing import NamedTuple
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.text import region_warnings
 from artemis.api.service.access.read_limits import readable
 from artemis.api.service.clock import WallClock
 from artemis.api.service.discovery.routing import Router
+from artemis.api.service.findings import HealthFinding, member_findings
+from artemis.api.service.outages.lost_services import service_findings
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.checks import CheckPage, CheckQuery, list_checks
 from artemis.api.service.reports.cluster_limits import quota_warnings
 from artemis.api.service.reports.counts import ServiceCounter
 from artemis.api.service.reports.diagnosis import Diagnosis, Finding
-from artemis.api.service.reports.health import HealthFinding, member_findings
 from artemis.api.service.reports.inventory import InventoryQuery
-from artemis.api.service.reports.lost_services import service_findings
 from artemis.api.service.reports.machines import MachineCounts, list_machines
 from artemis.api.service.reports.quotas import QuotaUsers
 from artemis.api.service.reports.region_findings import region_findings
-from artemis.api.service.reports.sorting import Cursor
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, weight
+from artemis.api.service.sorting import Cursor
 from artemis.api.service.teams.usage import share_warnings
 from artemis.api.service.teams.visibility import TeamVisibility
-from artemis.api.service.text import region_warnings
 from artemis.api.service.validation import is_legacy
-from artemis.auth.scopes import ServiceScope
 from artemis.leases.protection import ProtectedScope
 from artemis.leases.table import LeaseTerm
 from artemis.model import Instance

@@ -16,17 +16,17 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.instance_states import State
+from artemis.api.common.text import counted, shown
 from artemis.api.service.access.read_limits import may_read
-from artemis.api.service.instance_states import State
+from artemis.api.service.findings import HealthFinding
+from artemis.api.service.outages.lost_services import LossService
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.counts import NO_INSTANCES, SERVING_STATES, ServiceCounter, StateCounts, is_dismissed
-from artemis.api.service.reports.health import HealthFinding
-from artemis.api.service.reports.lost_services import LossService
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE, Slicer, slices
 from artemis.api.service.teams.usage import owner_of
-from artemis.api.service.text import counted, shown
 from artemis.api.service.work import pause
-from artemis.auth.scopes import ServiceScope
 from artemis.teams.fairness import fair_shares
 
 SERVICES_MAX = 20_000

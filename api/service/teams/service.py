@@ -8,21 +8,21 @@ from typing import Annotated, NamedTuple
 from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
+from artemis.api.common.errors import NotFound
+from artemis.api.common.teams.validation import require_nothing_lost
+from artemis.api.common.text import share_text, shown
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.principal import Principal
 from artemis.api.service.context import CallContext
-from artemis.api.service.errors import NotFound
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer
 from artemis.api.service.teams.usage import QuotaUsage, account_of, owner_of, share_warning, usage_of, used_ratios
-from artemis.api.service.teams.validation import require_nothing_lost
 from artemis.api.service.teams.visibility import TeamVisibility
-from artemis.api.service.text import share_text, shown
 from artemis.api.service.writes.commit import commit, existed, optimistic, update
 from artemis.api.service.writes.retries import earlier_result, idempotency_key
+from artemis.apply.ownership import ObjectIs, ObjectRef, version_of
 from artemis.model import canonical
 from artemis.outcomes import QuotaName, Transacted
-from artemis.ownership import ObjectIs, ObjectRef, version_of
 from artemis.teams.model import NO_TEAM, Team
 from artemis.teams.part import EditTeams
 from artemis.transactions import Transaction

@@ -9,8 +9,8 @@ from typing import Annotated, get_args
 
 from msgspec import Meta, Struct
 
-from artemis.api.service.text import QUOTA_NOUNS, counted, share_text, team_text
-from artemis.health.table import RATE_UNIT
+from artemis.api.common.text import QUOTA_NOUNS, counted, share_text, team_text
+from artemis.checks.table import RATE_UNIT
 from artemis.outcomes import QuotaName
 from artemis.registry import Registry
 from artemis.teams.accounts import QUOTAS, Account

@@ -12,14 +12,14 @@ from collections.abc import AsyncIterator, Container, Iterator, Mapping, Sequenc
 from msgspec import Struct
 from msgspec.structs import replace
 
+from artemis.api.common.text import shown
 from artemis.api.service.checks.text import verdict_text
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, SlowlyFreedList, slices
-from artemis.api.service.text import shown
 from artemis.api.service.work import hold
-from artemis.management.model import Target
 from artemis.model import HIDING_VERDICTS, Instance, Record, canonical, is_available
 from artemis.registry import Registry
+from artemis.traffic.model import Target
 
 ROW_BYTES = 512
 """Memory for an ``Availability``, in addition to about twice the encoded size of its instance."""

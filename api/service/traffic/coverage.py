@@ -12,10 +12,10 @@ from typing import NamedTuple
 
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, slices
 from artemis.catalog.part import Catalog
-from artemis.management.model import Target
+from artemis.catalog.worker_ids import worker_prefix
 from artemis.model import Instance, InstanceKey, Record, is_available
 from artemis.registry import Registry
-from artemis.worker_ids import worker_prefix
+from artemis.traffic.model import Target
 
 
 class Coverage:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from artemis.management.edits import (
+from artemis.traffic.edits import (
     Begin,
     DeleteGroup,
     DeleteLink,
@@ -18,7 +18,7 @@ from artemis.management.edits import (
     PutRule,
     ReleaseLink,
 )
-from artemis.management.model import Author
+from artemis.traffic.model import Author
 
 
 def audit_details(edits: Iterable[Edit], by: Author) -> dict[str, object]:

@@ -17,8 +17,9 @@ from itertools import accumulate
 
 from msgspec.msgpack import encode
 
-from artemis.api.service.errors import Rejected
-from artemis.management.edits import (
+from artemis.api.common.errors import Rejected
+from artemis.model import canonical
+from artemis.traffic.edits import (
     REMOVING,
     Begin,
     DeleteLink,
@@ -32,10 +33,9 @@ from artemis.management.edits import (
     PutMembers,
     ReleaseLink,
 )
-from artemis.management.model import Group, GroupKey, RouteRule, Target
-from artemis.management.part import Management
-from artemis.management.routing import ScopedName, row_key_of
-from artemis.model import canonical
+from artemis.traffic.model import Group, GroupKey, RouteRule, Target
+from artemis.traffic.part import Management
+from artemis.traffic.routing import ScopedName, row_key_of
 
 ITEMS_MAX = 1_000
 """Rows that one request may change. Every node applies them without yielding, which takes up to 40 ms."""

@@ -9,24 +9,24 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.text import counted, shown
 from artemis.api.service.discovery.filters import DiscoveryFilters
-from artemis.api.service.history import ActorInfo
+from artemis.api.service.event_filters import ActorInfo
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer
-from artemis.api.service.text import counted, shown
 from artemis.api.service.traffic.availability import Availability, AvailableCount, availability_batches, describe
 from artemis.api.service.traffic.coverage import Coverage, Remainder, remainder_of
 from artemis.api.service.traffic.unmatched import explain_unmatched
-from artemis.auth.scopes import ServiceScope
 from artemis.catalog.part import Catalog
+from artemis.catalog.worker_ids import configured_id
 from artemis.coordination.primaries import Primaries
-from artemis.management.model import Target
-from artemis.management.routes import routes_of
-from artemis.management.zone_shares import ZoneShares
 from artemis.model import Instance, canonical
-from artemis.region_ids import plain_id
+from artemis.regions.ids import plain_id
 from artemis.registry import Registry
-from artemis.weights import Pools, TrafficSplit, own_weight
-from artemis.worker_ids import configured_id
+from artemis.traffic.model import Target
+from artemis.traffic.routes import routes_of
+from artemis.traffic.weights import Pools, TrafficSplit, own_weight
+from artemis.traffic.zone_shares import ZoneShares
 
 SUMMARY_SERVICES_MAX = 10
 SERVICES_MAX = 1_000

@@ -16,11 +16,11 @@ from msgspec.msgpack import encode
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 from artemis.api.service.traffic.edit_limits import ITEMS_MAX, ROUTED_BYTES, RULE_BYTES_MAX, WRITTEN_BYTES_MAX
 from artemis.api.service.traffic.rule_plans import Weights
-from artemis.management.model import GroupKey, RouteRule
-from artemis.management.routes import fixed_weight
 from artemis.model import canonical
 from artemis.registry import Registry
-from artemis.weights import group_name
+from artemis.traffic.model import GroupKey, RouteRule
+from artemis.traffic.routes import fixed_weight
+from artemis.traffic.weights import group_name
 
 KEPT_MAX = 10
 """How many former groups a rule keeps in any case: those that were added to it last."""

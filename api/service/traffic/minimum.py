@@ -1,6 +1,6 @@
 """Predicts whether a pull-out (drain) would leave each service at least ``min_available`` available instances.
 
-The state machine decides when it applies the command (``artemis.management.minimum``). The prediction runs the same
+The state machine decides when it applies the command (``artemis.traffic.minimum``). The prediction runs the same
 count, yielding to the event loop between batches. It serves dry runs, and keeps the repeated attempts of waiting
 clients out of the Raft log. It counts addresses in every log format, so that it also protects a cluster whose upgrade
 is not finalized, although not against concurrent pull-outs.
@@ -11,8 +11,8 @@ from __future__ import annotations
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
 from artemis.api.service.writes.refusals import error_for
-from artemis.management.edits import ManageWithMinimum
-from artemis.management.minimum import MinimumCheck
+from artemis.traffic.edits import ManageWithMinimum
+from artemis.traffic.minimum import MinimumCheck
 
 
 async def check_minimum(node: ReplicatedRegistry, command: ManageWithMinimum) -> None:

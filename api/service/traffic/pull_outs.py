@@ -6,21 +6,21 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from artemis.api.service.errors import Rejected
-from artemis.api.service.history import actor_suffix
+from artemis.api.common.errors import Rejected
+from artemis.api.common.text import shown
+from artemis.api.service.event_filters import actor_suffix
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
-from artemis.api.service.text import shown
 from artemis.api.service.traffic.availability import describe
 from artemis.api.service.traffic.effects import TrafficWarning
-from artemis.machines import canonical_address, machine_of
-from artemis.management.edits import End
-from artemis.management.model import PULL_OUT, Author, Target, TrafficOperation
-from artemis.management.operations import is_selected
-from artemis.management.part import owner_of
+from artemis.catalog.machines import canonical_address, machine_of
+from artemis.consul.migration import NODE_MAINTENANCE
+from artemis.consul.sweep import SERVICE_MAINTENANCE
 from artemis.model import canonical
-from artemis.nodes.migration import NODE_MAINTENANCE
-from artemis.nodes.sweep import SERVICE_MAINTENANCE
 from artemis.registry import Registry
+from artemis.traffic.edits import End
+from artemis.traffic.model import PULL_OUT, Author, Target, TrafficOperation
+from artemis.traffic.operations import is_selected
+from artemis.traffic.part import owner_of
 
 PULL_OUTS_MAX = 100
 """How many authors may have a pull-out of one target."""

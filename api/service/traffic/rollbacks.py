@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable
 
-from artemis.management.edits import Begin, Edit, End, PutGroup
-from artemis.management.model import GroupKey
-from artemis.management.part import Management
-from artemis.management.routes import ACTIVE
 from artemis.model import canonical
+from artemis.traffic.edits import Begin, Edit, End, PutGroup
+from artemis.traffic.model import GroupKey
+from artemis.traffic.part import Management
+from artemis.traffic.routes import ACTIVE
 
 ROLLBACK = "rollback"
 """Name of the pull-out that hides a canary after its rollback, and the label of rollbacks in the operation log."""

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from artemis.api.service.slicing import slices
 from artemis.api.service.traffic.rollbacks import ROLLBACK
 from artemis.api.service.traffic.rule_plans import Weights
-from artemis.management.model import Author, GroupKey, GroupOperation, LinkChange, LogRow, RouteRule
-from artemis.management.part import Management
-from artemis.management.routes import fixed_weight
+from artemis.traffic.model import Author, GroupKey, GroupOperation, LinkChange, LogRow, RouteRule
+from artemis.traffic.part import Management
+from artemis.traffic.routes import fixed_weight
 
 STAGE = "stage"
 """The label in the operation log of a request that only stages weights."""

@@ -2,7 +2,7 @@
 
 Operators name groups, but a rule has a separate weight for each zone of a group. The weight of a name is therefore
 divided among its zones by their numbers of instances, so that "10%" holds for the whole service. In the canary rule
-only the sum over the zones counts (``artemis.weights``).
+only the sum over the zones counts (``artemis.traffic.weights``).
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from artemis.api.service.errors import Rejected
+from artemis.api.common.errors import Rejected
+from artemis.api.common.text import shown
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
-from artemis.api.service.text import shown
 from artemis.api.service.traffic.availability import Availability
 from artemis.api.service.traffic.rollbacks import Rollbacks
 from artemis.api.service.traffic.shares import group_of
 from artemis.errors import InvalidInput
-from artemis.management.model import GroupKey, RouteRule
-from artemis.management.routes import WEIGHT_MAX, fixed_weight
-from artemis.management.zone_shares import round_weights
 from artemis.model import canonical
-from artemis.weights import CANARY, WeightedGroup, weights_by_name
+from artemis.traffic.model import GroupKey, RouteRule
+from artemis.traffic.routes import WEIGHT_MAX, fixed_weight
+from artemis.traffic.weights import CANARY, WeightedGroup, weights_by_name
+from artemis.traffic.zone_shares import round_weights
 
 Weights = dict[GroupKey, int]
 """The weight of each group, by its canonical key."""

@@ -14,14 +14,15 @@ from typing import Annotated, NamedTuple
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.errors import Rejected
+from artemis.api.common.text import counted, percent, shown
 from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.context import CallContext
 from artemis.api.service.discovery.filters import DiscoveryFilters
-from artemis.api.service.errors import Rejected
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, MEDIUM_BATCH_SIZE, Slicer, slices
 from artemis.api.service.spelling import suggestion
-from artemis.api.service.text import counted, percent, shown
 from artemis.api.service.traffic.availability import Assumed, Availability, availability_of, count_available, describe
 from artemis.api.service.traffic.edit_limits import ITEMS_MAX, bounded_edits
 from artemis.api.service.traffic.effects import WARNINGS_MAX, TrafficWarning, bounded, none_available
@@ -42,8 +43,8 @@ from artemis.api.service.traffic.shares import RuleShares, group_of, shares_of
 from artemis.api.service.traffic.unmatched import unknown_service
 from artemis.api.service.work import memory_scope
 from artemis.api.service.writes.commit import update
-from artemis.auth.scopes import ServiceScope
-from artemis.management.edits import (
+from artemis.model import canonical
+from artemis.traffic.edits import (
     Begin,
     DeleteLink,
     DeleteRule,
@@ -55,12 +56,11 @@ from artemis.management.edits import (
     ReleaseLink,
     RoutesAre,
 )
-from artemis.management.model import Author, GroupKey, RouteRule, Target
-from artemis.management.operation_log import OperationLog
-from artemis.management.routes import ACTIVE, WEIGHTED, Route, fixed_weight, is_active, routes_of
-from artemis.management.routing import Routing, ScopedName
-from artemis.model import canonical
-from artemis.weights import CANARY, TrafficSplit
+from artemis.traffic.model import Author, GroupKey, RouteRule, Target
+from artemis.traffic.operation_log import OperationLog
+from artemis.traffic.routes import ACTIVE, WEIGHTED, Route, fixed_weight, is_active, routes_of
+from artemis.traffic.routing import Routing, ScopedName
+from artemis.traffic.weights import CANARY, TrafficSplit
 
 STAGED_WEIGHTS = "has staged weights, which this would discard. Release them first, or discard them with --force"
 

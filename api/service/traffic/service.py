@@ -16,16 +16,17 @@ from typing import NamedTuple
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.errors import PermissionDenied, Rejected
+from artemis.api.common.text import shown
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.read_limits import machines_in
 from artemis.api.service.clock import WallClock
 from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.discovery.consistency import ReadConsistency, ReadOptions
 from artemis.api.service.discovery.filters import DiscoveryFilters
-from artemis.api.service.errors import PermissionDenied, Rejected
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import slices
-from artemis.api.service.text import shown
 from artemis.api.service.traffic.edit_audit import audit_details
 from artemis.api.service.traffic.edit_limits import bounded_edits, check_cost, services_of
 from artemis.api.service.traffic.effects import Effect, TrafficWarning, bounded, covers_any, measure
@@ -43,15 +44,14 @@ from artemis.api.service.traffic.unmatched import explain_unmatched
 from artemis.api.service.validation import WriteValidator
 from artemis.api.service.writes.commit import commit, optimistic, update
 from artemis.api.service.writes.retries import earlier_result, idempotency_key
-from artemis.auth.scopes import ServiceScope
+from artemis.catalog.machines import canonical_address
 from artemis.errors import InvalidInput, Unavailable
-from artemis.machines import canonical_address
-from artemis.management.edits import Begin, Edit, End, Manage, ManageWithMinimum, PutGroup, PutLogical, RoutesAre
-from artemis.management.model import PULL_OUT, Author, GroupKey, Operations, Target, TrafficOperation
-from artemis.management.routes import ACTIVE
-from artemis.management.routing import Routing
 from artemis.model import canonical
 from artemis.outcomes import Managed, Transacted
+from artemis.traffic.edits import Begin, Edit, End, Manage, ManageWithMinimum, PutGroup, PutLogical, RoutesAre
+from artemis.traffic.model import PULL_OUT, Author, GroupKey, Operations, Target, TrafficOperation
+from artemis.traffic.routes import ACTIVE
+from artemis.traffic.routing import Routing
 
 UNTIL_MS_MAX = 366 * 86_400_000
 

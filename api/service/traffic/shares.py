@@ -10,12 +10,12 @@ from msgspec import Meta, Struct
 
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
 from artemis.api.service.traffic.availability import Availability
-from artemis.management.model import Group, GroupKey, Link, RouteRule, Target, targets_of
-from artemis.management.routes import Route, Routes, fixed_weight, is_active, routes_of
-from artemis.management.routing import Routing
-from artemis.management.zone_shares import ZoneShares
 from artemis.model import Record, canonical, is_available
-from artemis.weights import CANARY
+from artemis.traffic.model import Group, GroupKey, Link, RouteRule, Target, targets_of
+from artemis.traffic.routes import Route, Routes, fixed_weight, is_active, routes_of
+from artemis.traffic.routing import Routing
+from artemis.traffic.weights import CANARY
+from artemis.traffic.zone_shares import ZoneShares
 
 Share = Annotated[float, Meta(ge=0, le=1)]
 

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.text import shown
 from artemis.api.service.access.read_limits import may_read, readable
 from artemis.api.service.discovery.service import has_instances
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, chunks, total_weight
 from artemis.api.service.spelling import closest_name, suggestion
-from artemis.api.service.text import shown
 from artemis.api.service.traffic.availability import describe
-from artemis.auth.scopes import ServiceScope
+from artemis.catalog.machines import machine_of
 from artemis.catalog.services import ServiceView
-from artemis.machines import machine_of
-from artemis.management.model import Target, targets_of
 from artemis.model import Instance, Record, canonical
 from artemis.registry import Registry
+from artemis.traffic.model import Target, targets_of
 
 
 async def explain_unmatched(

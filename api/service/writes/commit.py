@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TypeVar
 
+from artemis.api.common.errors import NotFound, PreconditionFailed, Rejected
 from artemis.api.service.context import CallContext, Deadline, read_barrier
-from artemis.api.service.errors import NotFound, PreconditionFailed, Rejected
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.writes.refusals import error_for
 from artemis.commands import LOG_FORMAT

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from artemis.api.service.errors import (
+from artemis.access.issuers import ISSUERS_MAX, PutIssuer
+from artemis.access.tokens import TOKENS_MAX, PutToken
+from artemis.api.common.errors import (
     BelowMinimum,
     ClaimConflict,
     PermissionDenied,
@@ -11,26 +13,24 @@ from artemis.api.service.errors import (
     StaleAttempt,
     StateConflict,
 )
-from artemis.api.service.text import QUOTA_NOUNS, counted, share_text, shown, team_text
-from artemis.auth.issuers import ISSUERS_MAX, PutIssuer
-from artemis.auth.tokens import TOKENS_MAX, PutToken
+from artemis.api.common.text import QUOTA_NOUNS, counted, share_text, shown, team_text
+from artemis.apply.ownership import NOTES_BYTES_MAX, OWNERSHIP_BYTES_MAX, SET_OBJECTS_MAX
+from artemis.checks.definitions import CLUSTER_CHECKS_MAX, CLUSTER_PROBES_PER_SECOND_MAX
+from artemis.checks.table import RATE_UNIT
 from artemis.coordination.commands import Acquire, MovePrimary, OpenSession, SetElection
 from artemis.coordination.model import SESSION_CLAIMS_MAX, WAITERS_MAX, elected_service
 from artemis.coordination.primaries import ELECTIONS_MAX
 from artemis.errors import ArtemisError, InvalidInput, RequestIdReused, Unavailable
-from artemis.health.definitions import CLUSTER_CHECKS_MAX, CLUSTER_PROBES_PER_SECOND_MAX
-from artemis.health.table import RATE_UNIT
-from artemis.key_versions import PURGE_VERSIONS_MAX, PurgeKey
 from artemis.keys.model import SESSION_KEYS_MAX
-from artemis.management.edits import Manage, ManageWithMinimum
-from artemis.management.minimum import WORK_MAX
-from artemis.management.part import SIZE_BYTES_MAX
+from artemis.keys.versions import PURGE_VERSIONS_MAX, PurgeKey
 from artemis.outcomes import FullShare, Overlap, Refused, Shortfall
-from artemis.ownership import NOTES_BYTES_MAX, OWNERSHIP_BYTES_MAX, SET_OBJECTS_MAX
 from artemis.part import Command
 from artemis.regions.commands import IMPORTS_MAX, POLICIES_MAX, DeleteImport, PutImport, SetFailover
 from artemis.registry import Registry
 from artemis.teams.model import NAMES_MAX, TEAMS_MAX
+from artemis.traffic.edits import Manage, ManageWithMinimum
+from artemis.traffic.minimum import WORK_MAX
+from artemis.traffic.part import SIZE_BYTES_MAX
 from artemis.transactions import Transaction
 
 SERVICES_SHOWN = 20

@@ -13,11 +13,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from artemis.access.tokens import ExtendedToken, PutExtendedToken, Token, TokenEquals, TokenIs, put_token
 from artemis.api.service.context import CallContext
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.writes.commit import Outdated, commit, existed, optimistic, update
 from artemis.api.service.writes.retries import idempotency_key
-from artemis.auth.tokens import ExtendedToken, PutExtendedToken, Token, TokenEquals, TokenIs, put_token
 from artemis.deduplication import RequestId
 from artemis.errors import RequestIdReused
 from artemis.outcomes import Transacted

@@ -16,11 +16,11 @@ import msgspec
 
 from artemis.catalog.commands import Condition, Quota, Register, Renew, RenewGroups, SetQuota, Unregister
 from artemis.changes import InstanceChange, InstanceChangeType
+from artemis.cluster.members import Announce
 from artemis.commands import Entry, Proposal
 from artemis.deduplication import RequestId
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
-from artemis.members import Announce
 from artemis.model import Cause, Instance, InstanceKey, Member, encode_instance
 from artemis.outcomes import (
     Announced,

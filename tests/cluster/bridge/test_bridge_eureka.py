@@ -44,7 +44,7 @@ async def world_of(memory, client, peers):
 
 
 @pytest.mark.repetition(
-    of="unit/api/bridge/test_bridge_eureka.py::test_a_drain_and_a_removal_reach_peers_that_are_cut_apart"
+    of="unit/api/programs/bridge/test_bridge_eureka.py::test_a_drain_and_a_removal_reach_peers_that_are_cut_apart"
 )
 @in_memory
 async def test_a_drain_reaches_both_peers_and_replication_does_not_undo_it(memory, client, peers):
@@ -73,7 +73,7 @@ async def test_a_drain_reaches_both_peers_and_replication_does_not_undo_it(memor
 
 
 @pytest.mark.repetition(
-    of="unit/api/bridge/test_bridge_eureka.py::test_clean_removes_the_copies_that_the_cache_does_not_list_yet"
+    of="unit/api/programs/bridge/test_bridge_eureka.py::test_clean_removes_the_copies_that_the_cache_does_not_list_yet"
 )
 @in_memory
 async def test_check_and_clean_see_what_the_cache_does_not_list_yet(memory, client, peers):

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from artemis.api.cli import tools
-from artemis.api.kubernetes import catalog
+from artemis.api.programs.cli import tools
+from artemis.api.programs.kubernetes import catalog
 from artemis.client import AsyncArtemisClient
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.waiting import until_async

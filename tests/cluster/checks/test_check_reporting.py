@@ -11,7 +11,7 @@ from base64 import b64encode
 import httpx
 import pytest
 
-from artemis.api.cli.tools import main
+from artemis.api.programs.cli.tools import main
 from jepsen_lite.cluster import HOST, READY_S, Cluster
 from jepsen_lite.waiting import until
 from tests.cluster.calls import checked

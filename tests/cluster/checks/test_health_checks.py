@@ -257,7 +257,7 @@ def test_a_consul_lock_is_released_although_protection_holds_the_check_of_its_ho
 
 
 @pytest.mark.repetition(
-    of="unit/artemis/test_successors_of_held_holders.py::test_a_primary_stays_until_its_standby_passes"
+    of="unit/artemis/coordination/test_successors_of_held_holders.py::test_a_primary_stays_until_its_standby_passes"
 )
 def test_a_primary_stays_while_all_probes_are_blocked_and_is_replaced_when_it_dies(tmp_path):
     with contextlib.ExitStack() as stack:

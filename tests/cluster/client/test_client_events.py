@@ -17,7 +17,7 @@ import httpx
 import orjson
 import pytest
 
-from artemis.api.cli import tools
+from artemis.api.programs.cli import tools
 from artemis.client import ArtemisClient, ClientClosed, Instance, Keys, RetryPolicy
 from artemis.client.discovery import service_cache
 from jepsen_lite.cluster import Cluster

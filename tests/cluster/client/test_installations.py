@@ -13,7 +13,7 @@ from pathlib import Path
 import click
 import pytest
 
-from artemis.api.cli import tools
+from artemis.api.programs.cli import tools
 from jepsen_lite.cluster import Cluster, free_ports
 from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
@@ -215,7 +215,8 @@ def test_with_only_the_extra_cli_every_command_works_or_says_what_to_install(whe
         words = {"COMP_WORDS": "artemis instances or", "COMP_CWORD": "2", "_ARTEMIS_COMPLETE": "bash_complete"}
         until(lambda: run(artemis, cwd=tmp_path, ARTEMIS_SERVERS=node, **words).out == "plain,orders\n")
 
-    helps = "import sys; from artemis.api.cli import tools; print(sum(tools.main(x.split()) for x in sys.argv[1:]))"
+    helps = "import sys; from artemis.api.programs.cli import tools;"
+    helps += "print(sum(tools.main(x.split()) for x in sys.argv[1:]))"
     lines = [f"{path} --help" for path in ("", *command_paths(tools.command))]
     done = run(artemis.with_name("python"), "-c", helps, *lines, cwd=tmp_path)
     assert (done.out.count("Usage: "), done.out.splitlines()[-1], done.err) == (len(lines), "0", "")

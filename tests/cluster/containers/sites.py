@@ -43,8 +43,8 @@ for _ in range(10_000):
 """
 IMPATIENT = """#!/usr/bin/env python
 # The command artemis, with a shorter wait before it reports a closed port.
-from artemis.api.cli import tools
-from artemis.api.cli.wrapper import readiness
+from artemis.api.programs.cli import tools
+from artemis.api.programs.cli.wrapper import readiness
 assert readiness.REPORT_AFTER_S == 30
 readiness.REPORT_AFTER_S = 0.3
 raise SystemExit(tools.main())

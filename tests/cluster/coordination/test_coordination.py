@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import httpx
 import pytest
 
-from artemis.api.service.coordination.limits import KEY_VALUE_BYTES_MAX
+from artemis.api.common.coordination.limits import KEY_VALUE_BYTES_MAX
 from jepsen_lite.cluster import free_ports
 from jepsen_lite.waiting import until
 from tests.releases.installation import Installation

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from artemis.api.cli import tools
+from artemis.api.programs.cli import tools
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.process import NodeProcess
 from jepsen_lite.reaper import Reaper

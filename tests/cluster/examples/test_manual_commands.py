@@ -12,7 +12,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from artemis.api.cli import tools
+from artemis.api.programs.cli import tools
 from artemis.client import ArtemisClient
 from jepsen_lite.cluster import Cluster, free_ports
 from jepsen_lite.waiting import until

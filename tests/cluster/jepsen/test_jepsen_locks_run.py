@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from artemis.api.cli.wrapper import watchdog
+from artemis.api.programs.cli.wrapper import watchdog
 from benchmarks.etcd import Etcd
 from benchmarks.fleet import load
 from benchmarks.locks import command
@@ -49,7 +49,7 @@ def test_the_bug_that_is_planted_in_the_watchdog_still_applies():
 def test_a_wrapper_that_lets_its_work_escape_is_caught(tmp_path):
     # A watchdog that finds no process, and takes the program with it but not its descendants.
     blind = patched_watchdog("ProcessTree.scan = lambda _: []")
-    planted = f"{blind}from artemis.api.cli import tools; exit(tools.main())"
+    planted = f"{blind}from artemis.api.programs.cli import tools; exit(tools.main())"
 
     def contender(nodes, settings):
         return [sys.executable, "-c", planted, *locks.lock_wrapper(nodes, settings)[1:]]

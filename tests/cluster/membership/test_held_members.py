@@ -2,8 +2,8 @@
 
 import pytest
 
+from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT, PREVIOUS_RELEASE
 from artemis.commands import LOG_FORMAT
-from artemis.upgrade_hold import PREVIOUS_FORMAT, PREVIOUS_RELEASE
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.waiting import until
 from tests.support.operator import Operator

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from artemis.api.cli import tools
+from artemis.api.programs.cli import tools
 from artemis.api.server.lifecycle import EXIT_REMOVED
 from artemis.client import ArtemisClient
 from artemis.errors import ArtemisError

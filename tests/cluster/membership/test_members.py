@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from artemis.api.cli import tools
+from artemis.api.programs.cli import tools
 from artemis.api.server.lifecycle import EXIT_REMOVED
 from artemis.errors import Unavailable
 from jepsen_lite import members
@@ -125,7 +125,8 @@ def test_a_replacement_changes_nothing_or_says_what_it_changed(
         right = ["member", "replace", dead, "n4", free, *options]
         with monkeypatch.context() as patch:
             patch.setattr(
-                "artemis.api.cli.commands.member._add", Mock(side_effect=Unavailable("no leader", definite=True))
+                "artemis.api.programs.cli.commands.member._add",
+                Mock(side_effect=Unavailable("no leader", definite=True)),
             )
             assert (tools.main(right), dead in members()) == (5, False)
         assert (tools.main(right), tools.main(right), set(members())) == (0, 0, {leader, other, "n4"})

@@ -10,8 +10,8 @@ import orjson
 import pytest
 from playwright.sync_api import expect
 
-from artemis.api.cli import tools
-from artemis.api.service.events.disk import FILE_NAME
+from artemis.api.programs.cli import tools
+from artemis.api.service.history.disk import FILE_NAME
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.waiting import TRANSIENT, until
 from tests.cluster.calls import checked

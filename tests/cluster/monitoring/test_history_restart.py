@@ -3,8 +3,8 @@
 import httpx
 import pytest
 
-from artemis.api.service.events.recorder import QUEUE_BYTES_MAX
-from artemis.api.service.events.session import OBSERVATION_BYTES
+from artemis.api.service.history.recorder import QUEUE_BYTES_MAX
+from artemis.api.service.history.session import OBSERVATION_BYTES
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.waiting import TRANSIENT, until
 from tests.cluster.calls import checked

@@ -8,7 +8,7 @@ import httpx
 import orjson
 import pytest
 
-from artemis.api.cli.authority import CertificateAuthority
+from artemis.api.programs.cli.authority import CertificateAuthority
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.registry import REGISTER, instance, instances_body
 from jepsen_lite.waiting import until

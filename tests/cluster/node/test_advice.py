@@ -12,7 +12,7 @@ import subprocess
 
 import pytest
 
-from artemis.api.cli import tools
+from artemis.api.programs.cli import tools
 from jepsen_lite.cluster import Cluster, node_command
 from jepsen_lite.waiting import until
 from tests.support.operator import Operator

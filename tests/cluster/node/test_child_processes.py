@@ -20,7 +20,7 @@ pytestmark = pytest.mark.cluster
 
 NODE = """
 import sys
-from artemis.api.cli.launcher import main
+from artemis.api.programs.cli.launcher import main
 from artemis.api.jobs import supervisor
 sys.executable = sys.argv.pop(1)
 supervisor.TICK_SECONDS = 0.3

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from artemis.api.cli import tools
+from artemis.api.programs.cli import tools
 from jepsen_lite.cluster import HOST, free_ports, node_command
 from jepsen_lite.http1 import Answer, Connection, Lost, NotSent
 from jepsen_lite.process import NodeProcess

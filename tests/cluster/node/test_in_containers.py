@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from artemis.api.cli import tools
+from artemis.api.programs.cli import tools
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.registry import REGISTER, instance, instances_body
 from jepsen_lite.waiting import until

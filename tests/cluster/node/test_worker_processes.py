@@ -18,7 +18,7 @@ from pathlib import Path
 import orjson
 import pytest
 
-from artemis.api.cli.authority import CertificateAuthority
+from artemis.api.programs.cli.authority import CertificateAuthority
 from jepsen_lite.cluster import HOST, Cluster
 from jepsen_lite.regions import import_of, link
 from jepsen_lite.registry import REGION, REGISTER, SERVICE, ZONE, instance, instances_body, service_body

@@ -14,7 +14,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from artemis.api.cli import tools
+from artemis.api.programs.cli import tools
 from artemis.client import ArtemisClient, Check, Instance, ServiceTransport
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.regions import link

@@ -6,7 +6,7 @@ from importlib import import_module
 import click
 import pytest
 
-from artemis.api.cli import tools
+from artemis.api.programs.cli import tools
 from tests.cluster.real_size.aged import REAL, REDUCED
 from tests.cluster.real_size.comparisons import COMPARISONS
 from tests.support.paths import ROOT
@@ -35,10 +35,10 @@ SIZE_NAME = re.compile(
 )
 EXCEEDED_BY = {
     "rows": """
-        api.cli.commands.losses.BATCH_SIZE api.protocols.admin.failover.ROWS_MAX
+        api.programs.cli.commands.losses.BATCH_SIZE api.protocols.admin.failover.ROWS_MAX
         api.protocols.admin.failover.EFFECT_ROWS_MAX api.protocols.admin.traffic.ROWS_MAX
-        api.service.coordination.limits.OPERATIONS_MAX api.service.coordination.limits.PAGE_ROWS_MAX
-        api.service.coordination.limits.PAGE_CLAIMS_MAX api.service.declarative.export.PAGE_ROWS_MAX
+        api.common.coordination.limits.OPERATIONS_MAX api.common.coordination.limits.PAGE_ROWS_MAX
+        api.common.coordination.limits.PAGE_CLAIMS_MAX api.service.apply.export.PAGE_ROWS_MAX
         api.service.reports.checks.ROWS_MAX api.service.reports.diagnosis.FINDINGS_MAX
         api.service.reports.inventory.ROWS_MAX api.service.slicing.HEAVY_BATCH_SIZE keys.reversals._BATCH_SIZE
     """,
@@ -49,8 +49,8 @@ EXCEEDED_BY = {
     "keys": "keys.reversals._SCAN_BATCH_SIZE",
     "key_bytes": """
         api.http.compression.SLICE_BYTES api.http.streaming.CHUNK_BYTES api.protocols.admin.traffic.ROWS_BYTES_MAX
-        api.service.coordination.limits.PAGE_BYTES_MAX api.service.declarative.export.PAGE_BYTES_MAX
-        api.service.slicing.BATCH_BYTES byte_source.PIECE_BYTES snapshot.CHUNK_BYTES
+        api.common.coordination.limits.PAGE_BYTES_MAX api.service.apply.export.PAGE_BYTES_MAX
+        api.service.slicing.BATCH_BYTES common.byte_source.PIECE_BYTES snapshot.CHUNK_BYTES
     """,
     "operation_rows": "api.service.slicing.LIGHT_BATCH_SIZE",
     "tail": "consensus.storage.journal.SLICE_ENTRIES_MAX",
@@ -58,20 +58,22 @@ EXCEEDED_BY = {
 }
 """The sizes that each quantity of a ``Scale`` must exceed."""
 OFF_THE_PATH = {
-    "api.bridge api.kubernetes api.mirror api.service.mirror": "the bridge and the sync with Kubernetes",
+    "api.programs.bridge api.programs.kubernetes api.programs.mirror api.service.mirror": "mirrors of other registries",
     "api.protocols.artemis api.protocols.dns api.protocols.xds api.service.consul": "protocols that no command speaks",
     "api.console": "the console",
-    "api.service.events.disk api.service.events.writer": "writes of the history, which test_history_store.py exceeds",
+    "api.service.history.disk api.service.history.writer": "writes of the history; see test_history_store.py",
     "api.jobs api.service.regions regions": "background jobs, and the link between regions",
     "api.load api.server api.service.access consensus.tls consensus.transport": "connections, and their scheduling",
     "api.http.compression.DECOMPRESS api.http.requests": "compressed requests, which no command sends",
-    "api.service.registration client.registration client.adapters leases": "renewals, and the calls of applications",
-    "api.cli.commands.readers api.protocols.admin.readers api.protocols.common.watchers": "clients, not contents",
+    "api.service.registration api.service.checks leases": "renewals, and the reports of TTL checks",
+    "client.registration client.adapters": "the calls of applications",
+    "api.programs.cli.commands.readers api.protocols.admin.readers": "clients, not contents",
+    "api.protocols.common.watchers": "clients, not contents",
     "api.protocols.admin.probes": "samples of /metrics",
-    "api.cli.commands.kv_impact": "small imports; tests/unit/api/cli/test_large_registries.py exceeds their pages",
-    "catalog.tombstones.ROWS_MAX losses.ROWS_MAX": "limits of retention, beyond which rows are dropped by design",
-    "api.file_reading": "reading of files; tests/cluster/shared/test_coordination_commands.py imports a larger one",
-    "management.retention": "the review of rows after an upgrade",
+    "api.programs.cli.commands.kv_impact": "small imports; test_large_registries.py exceeds their pages",
+    "catalog.tombstones.ROWS_MAX outages.losses.ROWS_MAX": "limits of retention, beyond which rows are dropped",
+    "api.config.file_reading": "reading of files; test_coordination_commands.py imports a larger one",
+    "traffic.retention": "the review of rows after an upgrade",
     "formats consensus.storage.formats": "numbers of formats",
 }
 """Prefixes of the sizes that these commands do not reach."""

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import httpx
 import pytest
 
-from artemis.api.cli import tools
+from artemis.api.programs.cli import tools
 from artemis.client import ArtemisClient
 from jepsen_lite.cluster import Cluster, free_address
 from tests.cluster.real_size import comparisons

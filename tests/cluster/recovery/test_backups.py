@@ -10,7 +10,7 @@ from pathlib import Path
 import orjson
 import pytest
 
-from artemis.api.cli import tools
+from artemis.api.programs.cli import tools
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.registry import REGION, ZONE
 from jepsen_lite.waiting import eventually_async

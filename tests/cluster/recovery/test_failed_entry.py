@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from artemis.api.cli import tools
+from artemis.api.programs.cli import tools
 from artemis.catalog.part import Catalog
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.waiting import until

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from artemis.api.cli.authority import CertificateAuthority
-from artemis.api.cli.tools import main
+from artemis.api.programs.cli.authority import CertificateAuthority
+from artemis.api.programs.cli.tools import main
 from jepsen_lite.cluster import HOST, Cluster
 from jepsen_lite.namespaces import NamespaceCluster, obstacle
 from jepsen_lite.process import ClusterError

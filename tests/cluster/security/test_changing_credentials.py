@@ -12,7 +12,7 @@ from itertools import chain, count
 import httpx
 import pytest
 
-from artemis.api.cli import tools
+from artemis.api.programs.cli import tools
 from artemis.client import ArtemisClient, Instance
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.waiting import until

@@ -10,7 +10,7 @@ import httpx
 import pytest
 from playwright.sync_api import expect
 
-from artemis.api.cli import tools
+from artemis.api.programs.cli import tools
 from jepsen_lite.cluster import HOST, READY_S, Cluster, free_ports
 from jepsen_lite.environment import download_environment
 from jepsen_lite.waiting import eventually, until

@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from artemis.api.cli.output import time_of
+from artemis.api.programs.cli.output import time_of
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.waiting import until
 from tests.support.command_line import ARTEMIS

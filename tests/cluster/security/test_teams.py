@@ -9,7 +9,7 @@ from threading import Event
 import httpx
 import pytest
 
-from artemis.api.cli import tools
+from artemis.api.programs.cli import tools
 from artemis.client import ArtemisClient, Instance
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.waiting import until

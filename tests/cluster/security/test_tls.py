@@ -15,8 +15,8 @@ import httpx
 import pytest
 from websockets.asyncio.client import connect
 
-from artemis.api.cli import tools
-from artemis.api.cli.authority import CertificateAuthority, KeyPair
+from artemis.api.programs.cli import tools
+from artemis.api.programs.cli.authority import CertificateAuthority, KeyPair
 from artemis.client import ArtemisClient, AsyncArtemisClient, Instance, Refused
 from jepsen_lite.cluster import HOST, READY_S, Cluster, free_ports
 from jepsen_lite.process import NodeProcess

@@ -6,8 +6,8 @@ import time
 import orjson
 import pytest
 
-from artemis.api.mirror.connections import artemis_client
-from artemis.api.mirror.registry import Registry, Write
+from artemis.api.programs.mirror.connections import artemis_client
+from artemis.api.programs.mirror.registry import Registry, Write
 from artemis.client import ArtemisClient, Instance
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.waiting import until

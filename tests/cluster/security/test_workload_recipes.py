@@ -17,7 +17,7 @@ import httpx
 import pytest
 import yaml
 
-from artemis.api.cli import tools
+from artemis.api.programs.cli import tools
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.waiting import until
 from tests.support.access import bearer

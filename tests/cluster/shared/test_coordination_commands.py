@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from artemis.api.cli import tools
+from artemis.api.programs.cli import tools
 from artemis.client import Instance
 from jepsen_lite.cluster import free_ports
 from jepsen_lite.waiting import until

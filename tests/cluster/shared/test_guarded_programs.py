@@ -27,11 +27,13 @@ STUBBORN = "trap '' TERM; echo $$ > pid; for n in $(seq 3000); do echo $n >> log
 ESCAPING = 'timeout 300 sh -c \'(setsid sh -c "$0" &); sleep 300\' "$0"; echo done'
 CLEANS_UP = "trap 'sleep 0.5; echo clean > result; exit' TERM; echo $$ > pid; sleep 300 & wait"
 FAST_CLOCK = (
-    "import time, types; from artemis.api.cli.wrapper import leftovers;"
+    "import time, types; from artemis.api.programs.cli.wrapper import leftovers;"
     "leftovers.clock = types.SimpleNamespace(now=lambda: 1000 * time.monotonic())"
 )
 """Makes a second count as a quarter of an hour in the wait for leftovers."""
-SHORT_HANDOVER = "from artemis.api.cli.wrapper import leftovers as l; l.HANDOVER_TERMINATE_S = 2; l.HANDOVER_KILL_S = 3"
+SHORT_HANDOVER = (
+    "from artemis.api.programs.cli.wrapper import leftovers as l; l.HANDOVER_TERMINATE_S = 2; l.HANDOVER_KILL_S = 3"
+)
 DAEMON = "setsid sh -c 'echo $$ > pid; exec sleep 300' & until test -s pid; do sleep 0.02; done"
 # Delays a call of the watchdog until the file ``resume`` exists, as a busy machine might.
 DELAYED_CALL = """
@@ -56,7 +58,7 @@ def start(tmp_path):
     def start(*arguments, setup=None, prefix=()):
         program = [ARTEMIS]
         if setup is not None:
-            program = [sys.executable, "-c", f"{setup}\nfrom artemis.api.cli import tools; exit(tools.main())"]
+            program = [sys.executable, "-c", f"{setup}\nfrom artemis.api.programs.cli import tools; exit(tools.main())"]
         with (tmp_path / "errors").open("a") as errors:
             command = with_default_signals(*prefix, *program, *arguments)
             started.append(
@@ -309,7 +311,7 @@ def test_a_daemon_outlives_a_program_that_ends_by_itself(start, client, service,
 @pytest.mark.parametrize("has_exited", [True, False], ids=["after the exit", "before the exit"])
 def test_a_daemon_is_spared_exactly_if_the_program_has_exited(start, client, service, tmp_path, event, has_exited):
     script = f"{DAEMON}; sleep 300 & echo $! > job" + ("" if has_exited else "; wait")
-    setup = "from artemis.api.cli.wrapper import leftovers; leftovers.SETTLE_S = 0"
+    setup = "from artemis.api.programs.cli.wrapper import leftovers; leftovers.SETTLE_S = 0"
     wrapper = start("lock", service, "--", "sh", "-c", script, setup=setup)
     job = pid_in(tmp_path / "job")
     watchdog = watchdog_of(wrapper)
@@ -363,7 +365,7 @@ def test_the_user_decides_about_leftovers(start, client, service, tmp_path, comm
 @slow
 @pytest.mark.parametrize("command", ["lock", "run --primary"])
 def test_an_explicit_wait_covers_idle_leftovers_of_a_failed_program(start, client, service, tmp_path, command):
-    setup = "from artemis.api.cli.wrapper import leftovers; leftovers.SETTLE_S = 0.1"
+    setup = "from artemis.api.programs.cli.wrapper import leftovers; leftovers.SETTLE_S = 0.1"
     script = "(sleep 1; echo whole > result) & exit 3"
     assert start(*command.split(), service, "--leftovers", "wait", "--", "sh", "-c", script, setup=setup).wait(60) == 3
     assert (tmp_path / "result").read_text() == "whole\n"
@@ -467,7 +469,9 @@ def test_a_primary_that_crashes_leaves_nothing_behind(start, client, service, tm
 @pytest.mark.parametrize("command", ["lock", "run --primary"])
 @pytest.mark.parametrize("helper", ["watchdog.py", "witness.py"])
 def test_a_program_does_not_start_without_its_helpers(start, client, service, tmp_path, command, helper):
-    setup = f"from artemis.api.cli.wrapper import helpers; helpers.SOURCES[{helper!r}] = b'raise SystemExit(1)'"
+    setup = (
+        f"from artemis.api.programs.cli.wrapper import helpers; helpers.SOURCES[{helper!r}] = b'raise SystemExit(1)'"
+    )
     assert start(*command.split(), service, "--", "touch", "started", setup=setup).wait(60) == 126
     assert (f"{helper} failed" in errors(tmp_path), (tmp_path / "started").exists()) == (True, False)
     assert not is_taken(client, service)

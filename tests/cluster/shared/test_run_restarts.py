@@ -40,7 +40,7 @@ def slowly(self):
     unregister(self)
     pathlib.Path("unregistered").write_text(str(time.monotonic()))
 Registration.unregister = slowly
-from artemis.api.cli import tools; exit(tools.main())
+from artemis.api.programs.cli import tools; exit(tools.main())
 """
 
 

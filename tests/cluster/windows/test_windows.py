@@ -89,8 +89,8 @@ def test_the_commands_work(run, node, tmp_path):
 def test_a_signal_stops_the_bridge_and_the_sync(run, tmp_path):
     program = """
 import asyncio, signal
-import artemis.api.bridge.connections, artemis.api.kubernetes.cli
-from artemis.api.mirror.signals import stop_event
+import artemis.api.programs.bridge.connections, artemis.api.programs.kubernetes.cli
+from artemis.api.programs.mirror.signals import stop_event
 
 async def main():
     stop = stop_event()

@@ -16,7 +16,7 @@ import dns.rrset
 import grpc
 import httpx
 
-from artemis.api.cli import tools
+from artemis.api.programs.cli import tools
 from jepsen_lite.cluster import HOST, READY_S, Cluster, free_ports
 from jepsen_lite.process import NodeProcess
 from jepsen_lite.proxy import ProxiedCluster

@@ -2,10 +2,10 @@
 
 import pytest
 
+from artemis.api.common.foreign.eureka import LeaseInfo, PortInfo
 from artemis.api.config.settings import HttpSettings
 from artemis.api.protocols.eureka import applications, decoding
 from artemis.api.service.eureka import service as rules
-from artemis.api.service.native.eureka import LeaseInfo, PortInfo
 from tests.differential.eureka import machine
 from tests.differential.harness import run
 from tests.support.http import Api

@@ -11,10 +11,10 @@ from artemis.api.jobs.checks.messages import Assign, Observation
 from artemis.api.jobs.checks.schedule import ProbeSchedule
 from artemis.api.service.checks.ranking import ranked_probers
 from artemis.api.service.checks.results import PASS, ProbeResult
+from artemis.checks.commands import CheckedRegistration, RegisterChecked, Report
+from artemis.checks.definitions import CheckDefinition
 from artemis.consensus.node import RegistryNode
 from artemis.errors import Unavailable
-from artemis.health.commands import CheckedRegistration, RegisterChecked, Report
-from artemis.health.definitions import CheckDefinition
 from artemis.model import Instance
 from artemis.outcomes import Registered
 from tests.simulation.harness.directed import leader_of, quick_cluster

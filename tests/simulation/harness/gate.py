@@ -10,10 +10,10 @@ from random import Random
 
 import msgspec
 
-from artemis.api.cli.commands.status import judge
+from artemis.api.programs.cli.commands.status import judge
 from artemis.api.protocols.admin.probes import is_ready
 from artemis.api.service.cluster import healthy_peers
-from artemis.api.service.reports.health import member_findings
+from artemis.api.service.findings import member_findings
 from artemis.errors import Unavailable
 from tests.simulation.harness.clients import register
 from tests.simulation.harness.directed import engine_of, quick_cluster, write

@@ -21,10 +21,10 @@ from urllib.parse import parse_qsl
 from starlette.types import Message, Receive, Scope, Send
 from uvicorn.server import ServerState
 
-from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http.requests import TIMEOUT_MS
 from artemis.api.load.meter import StallMonitor
+from artemis.api.node.app import create_app
 from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.server.request_age import RequestAgeTracker

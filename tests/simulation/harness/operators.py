@@ -8,11 +8,11 @@ from __future__ import annotations
 from functools import partial
 
 from artemis.catalog.commands import Register, Registration, Unregister
-from artemis.management.edits import Begin, DeleteGroup, Edit, End, Manage, PutGroup
-from artemis.management.model import Author, GroupKey, Target
 from artemis.model import Instance
 from artemis.part import Command
 from artemis.registry import Registry
+from artemis.traffic.edits import Begin, DeleteGroup, Edit, End, Manage, PutGroup
+from artemis.traffic.model import Author, GroupKey, Target
 from tests.simulation.harness.clients import FOREVER_MS, PATIENCE, Answer, Door, key
 from tests.simulation.harness.invariants import ObservedEngine
 from tests.support.visibility import Mirror, covers, looked_up

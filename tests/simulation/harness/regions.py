@@ -16,24 +16,24 @@ from itertools import product
 from random import Random
 from unittest.mock import patch
 
-from artemis import backup
+from artemis.access.tokens import PutToken, Token
 from artemis.api.config.settings import HttpSettings
 from artemis.api.jobs.imports import changes, follower
 from artemis.api.jobs.imports.job import ImportJob
 from artemis.api.service.access.authenticator import digest_of
 from artemis.api.service.regions import export
-from artemis.auth.tokens import PutToken, Token
+from artemis.checks.commands import CheckedRegistration, RegisterChecked, ReportTtl, TtlResult
+from artemis.cluster import backup
 from artemis.consensus import engine
 from artemis.consensus.settings import Limits, Timing
 from artemis.consensus.storage.restore import restore
 from artemis.errors import Unavailable
-from artemis.health.commands import CheckedRegistration, RegisterChecked, ReportTtl, TtlResult
-from artemis.management.model import Author, Target
 from artemis.model import Instance
 from artemis.outcomes import Outcome, Refused
 from artemis.part import Command, StateLimits
 from artemis.regions.commands import LinkSettings, PutImport, SetFailover
 from artemis.registry import Registry
+from artemis.traffic.model import Author, Target
 from tests.simulation.harness.actions import Actions
 from tests.simulation.harness.cluster import CLUSTER_NAME, WALL_MS, Cluster
 from tests.simulation.harness.faults import Nemesis

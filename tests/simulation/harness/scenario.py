@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from unittest.mock import patch
 
 from artemis.changes import Compacted
-from artemis.management import sweep
+from artemis.traffic import sweep
 from tests.simulation.harness import history as histories
 from tests.simulation.harness.actions import Actions
 from tests.simulation.harness.clients import SERVICES, Client, Door

@@ -377,7 +377,7 @@ def let_settings_name_the_members(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "P1",
     "backups.BackupSchedule._files",
-    Named("unit/artemis/test_backup.py::test_the_latest_backups_are_kept_whatever_the_clock_said"),
+    Named("unit/artemis/cluster/test_backup.py::test_the_latest_backups_are_kept_whatever_the_clock_said"),
 )
 def prune_backups_by_the_time_in_their_names(patch: pytest.MonkeyPatch) -> None:
     guarded = BackupSchedule._files

@@ -3,10 +3,10 @@
 from artemis.api.load import verdict
 from artemis.api.service.registration import missed
 from artemis.catalog import part as catalog
-from artemis.evidence import Evidence
 from artemis.leases import overload
+from artemis.leases.evidence import Evidence
 from tests.simulation.mutants.mutant import Named, mutant
-from tests.simulation.mutants.of_checks import wrap
+from tests.simulation.mutants.of_probes import wrap
 
 STATE = "unit/artemis/leases/test_overload_hold.py::test_"
 EXACT = Named(STATE + "exactly_what_was_missed_is_held_and_its_member_is_named")

@@ -13,10 +13,12 @@ from tests.simulation.harness.locks import LocksRun
 from tests.simulation.mutants.mutant import Named, Seeds, faults, mutant, rewrite
 
 MODEL = Named("property/test_coordination_model.py::test_long_runs_reach_every_situation")
-HOLDS = Named("unit/artemis/test_locks_under_protection.py::test_a_holder_loses_everything_as_when_it_dies_alone")
-SUCCESSORS = "unit/artemis/test_successors_of_held_holders.py::"
+HOLDS = Named(
+    "unit/artemis/coordination/test_locks_under_protection.py::test_a_holder_loses_everything_as_when_it_dies_alone"
+)
+SUCCESSORS = "unit/artemis/coordination/test_successors_of_held_holders.py::"
 KEEPS = Named(
-    "unit/artemis/test_locks_under_protection.py::test_a_held_holder_keeps_its_lock_and_role_until_a_waiter_can_take_over"
+    "unit/artemis/coordination/test_locks_under_protection.py::test_a_held_holder_keeps_its_lock_and_role_until_a_waiter_can_take_over"
 )
 
 

@@ -12,12 +12,12 @@ from artemis.api.service.regions.export import ExportService
 from artemis.catalog.copies import Copies
 from artemis.catalog.part import Catalog
 from artemis.changes import LOCAL, OWN, ChangeHistory, Compacted
-from artemis.management.part import Management
-from artemis.region_ids import exported_key
 from artemis.regions.commands import RemoteDelete
 from artemis.regions.failover import Failover
+from artemis.regions.ids import exported_key
 from artemis.regions.imports import Imports
 from artemis.state import RegistryState
+from artemis.traffic.part import Management
 from tests.simulation.harness.regions import RegionSettings, RegionsRun
 from tests.simulation.mutants.mutant import Named, Seeds, mutant
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from artemis.catalog.part import Catalog, InstanceLedger
 from artemis.catalog.services import ServiceIndex
-from artemis.health.part import CheckLedger
+from artemis.checks.part import CheckLedger
+from artemis.consul.part import Nodes
 from artemis.keys.part import KeyLedger, Keys
-from artemis.nodes.part import Nodes
 from artemis.teams import part as teams
 from artemis.teams.accounts import Accounts
 from tests.simulation.mutants.mutant import Named, mutant, rewrite

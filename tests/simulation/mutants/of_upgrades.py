@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from artemis import backup
+from artemis.cluster import backup
+from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT
 from artemis.commands import LOG_FORMAT
 from artemis.consensus.digests import StateDigests
 from artemis.consensus.format_gate import FormatGate
@@ -12,7 +13,6 @@ from artemis.consensus.messages import StateDigest
 from artemis.consensus.response_times import ResponseTimes
 from artemis.consensus.status import ClockOffset
 from artemis.consensus.storage.journal import Journal
-from artemis.upgrade_hold import PREVIOUS_FORMAT
 from tests.simulation.mutants.mutant import Named, mutant
 
 HOLD = "simulation/test_upgrade_hold.py::test_"
@@ -39,7 +39,9 @@ def promise_a_rollback_despite_newer_entries(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Journal, "segment_version", 0)
 
 
-@mutant("P1", "backup.initial_state", Named("unit/artemis/test_backup.py::test_a_hold_caps_the_format_of_a_restore"))
+@mutant(
+    "P1", "backup.initial_state", Named("unit/artemis/cluster/test_backup.py::test_a_hold_caps_the_format_of_a_restore")
+)
 def restore_ignores_the_hold(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(backup, "capped_format", lambda hold, current: LOG_FORMAT)
 

@@ -6,10 +6,10 @@ import msgspec
 import pytest
 
 from artemis.catalog.commands import Renew, Unregister
+from artemis.cluster.members import Announce
 from artemis.commands import LOG_FORMAT, Entry, Proposal, decode_entry, encode_entry, encode_proposal
 from artemis.deduplication import RequestId
 from artemis.errors import DataDamaged
-from artemis.members import Announce
 from artemis.model import InstanceKey, Member
 from artemis.part import Command
 from tests.support.replica import instance, register

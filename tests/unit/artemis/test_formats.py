@@ -16,10 +16,13 @@ from typing import Any, ClassVar, Literal, Union, get_args, get_origin, get_type
 import msgspec
 import pytest
 
-from artemis import backup, model, snapshot
-from artemis.auth.actor import Actor
-from artemis.auth.tokens import DeleteToken, PutToken, Token, UseTokens
+from artemis import model, snapshot
+from artemis.access.actor import Actor
+from artemis.access.tokens import DeleteToken, PutToken, Token, UseTokens
 from artemis.catalog.commands import SetQuota
+from artemis.checks.commands import CheckedRegistration, CheckResult, RegisterChecked, Report
+from artemis.checks.definitions import CheckDefinition
+from artemis.cluster import backup
 from artemis.commands import COMMANDS, LOG_FORMAT, Proposal, decode_entry, encode_entry
 from artemis.consensus import messages, rollback_detection
 from artemis.consensus.storage import records, snapshot_file
@@ -28,14 +31,12 @@ from artemis.consensus.transport import handshake
 from artemis.consensus.transport.handshake_dialer import DialerHandshake
 from artemis.consensus.transport.local_identity import LocalIdentity
 from artemis.errors import DataDamaged
-from artemis.health.commands import CheckedRegistration, CheckResult, RegisterChecked, Report
-from artemis.health.definitions import CheckDefinition
 from artemis.leases.protection import ProtectionSettings
-from artemis.management.edits import Edit, Manage, SetRetention
-from artemis.management.model import Author
 from artemis.model import Instance, NativeRegistration, encode_instance
 from artemis.outcomes import Outcome
 from artemis.registry import Registry
+from artemis.traffic.edits import Edit, Manage, SetRetention
+from artemis.traffic.model import Author
 from artemis.transactions import CONDITIONS, STEPS
 from tests.simulation.harness.disk import SimDisk
 from tests.support.replica import Replica, frozen_bytes, instance, register

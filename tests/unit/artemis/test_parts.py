@@ -12,9 +12,9 @@ import pytest
 from artemis import snapshot
 from artemis.changes import RoutesChange
 from artemis.errors import DataDamaged
-from artemis.management.edits import Manage, PutLogical
-from artemis.management.model import Author
 from artemis.parts import PARTS
+from artemis.traffic.edits import Manage, PutLogical
+from artemis.traffic.model import Author
 from tests.support.paths import ROOT
 from tests.support.replica import Replica, frozen_bytes, instance
 from tests.support.snapshots import busy, resealed

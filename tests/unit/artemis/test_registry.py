@@ -6,8 +6,8 @@ import pytest
 
 from artemis.catalog.commands import Renew
 from artemis.changes import Change
+from artemis.cluster.members import Announce
 from artemis.commands import Entry, Proposal
-from artemis.members import Announce
 from artemis.model import InstanceKey, Member, key_of
 from artemis.outcomes import Registered, Renewed
 from artemis.part import StateLimits

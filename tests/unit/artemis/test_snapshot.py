@@ -13,10 +13,10 @@ import pytest
 from artemis import snapshot
 from artemis.catalog.commands import Renew
 from artemis.changes import Compacted
+from artemis.cluster.members import Announce
 from artemis.commands import LOG_FORMAT, Entry
 from artemis.deduplication import LastProposal, RequestId
 from artemis.errors import DataDamaged
-from artemis.members import Announce
 from artemis.model import Member
 from artemis.outcomes import Refused
 from artemis.part import LOG_FORMAT_0_1, StateLimits

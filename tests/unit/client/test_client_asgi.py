@@ -20,6 +20,7 @@ from starlette.responses import PlainTextResponse
 from starlette.routing import Route
 from starlette.testclient import TestClient
 
+from artemis.catalog.worker_ids import worker_instance
 from artemis.client import AsyncArtemisClient, ClientClosed, Instance, InvalidInput, asgi
 from artemis.client.adapters.claims import ProcessClaim
 from artemis.client.adapters.listings import EXITED, SharedListing, WorkerListing
@@ -27,7 +28,6 @@ from artemis.client.adapters.ports import owns_url
 from artemis.client.adapters.serving import ServerOptions, remove_if_last
 from artemis.client.asgi import lifespan
 from artemis.client.testing import registry
-from artemis.worker_ids import worker_instance
 from jepsen_lite.cluster import free_ports
 from jepsen_lite.waiting import until
 from tests.support.fake_cluster import FakeCluster

@@ -12,7 +12,7 @@ from artemis.client.discovery import balancer, candidates
 from artemis.client.discovery.balancer import STRATEGIES, Balancer, Strategy
 from artemis.client.discovery.outliers import AVOID_MAX_S, Address, FailureTracker, address_of
 from artemis.model import Instance, key_of
-from artemis.weights import own_weight
+from artemis.traffic.weights import own_weight
 from tests.support.work import bytecodes
 
 

@@ -7,8 +7,8 @@ import httpx
 import pytest
 import trustme
 
+from artemis.catalog.worker_ids import configured_id
 from artemis.client import ArtemisClient, AsyncArtemisClient, InvalidInput
-from artemis.worker_ids import configured_id
 from tests.support.client_tls import server_side
 from tests.support.fake_cluster import FakeCluster
 from tests.support.socket_cluster import serving

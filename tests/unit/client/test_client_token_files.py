@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from artemis.api.bridge.http import Http, TokenFile
+from artemis.api.programs.bridge.http import Http, TokenFile
 from artemis.client import ArtemisClient, Instance, Refused
 from artemis.client.base import access_token_of
 from tests.support.identity import sign

@@ -18,9 +18,9 @@ from artemis.client.discovery.balancer import Balancer, RouteBalancer
 from artemis.client.discovery.outliers import FailureTracker
 from artemis.client.results import Provenance, RoutedGroup
 from artemis.client.testing import MemoryRegistry, registry
-from artemis.management.edits import Edit, Manage, PutGroup, PutLink, PutRule, ReleaseLink
-from artemis.management.model import Author, GroupKey
 from artemis.model import key_of
+from artemis.traffic.edits import Edit, Manage, PutGroup, PutLink, PutRule, ReleaseLink
+from artemis.traffic.model import Author, GroupKey
 from jepsen_lite.waiting import until
 
 ANN: dict[str, Any] = {"by": "ann", "reason": "its disk fails"}

@@ -13,8 +13,8 @@ from typing import Any
 import httpx
 import pytest
 
-from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
+from artemis.api.node.app import create_app
 from artemis.client import (
     ArtemisClient,
     AsyncArtemisClient,

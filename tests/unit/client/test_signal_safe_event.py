@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from artemis.api.cli.wrapper.relay import SignalRelay
+from artemis.api.programs.cli.wrapper.relay import SignalRelay
 from artemis.client.runtime.signal_safe_event import SignalSafeEvent
 
 

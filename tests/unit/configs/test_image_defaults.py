@@ -5,9 +5,9 @@ import tomllib
 import pytest
 import yaml
 
-from artemis.api.cli import tools
 from artemis.api.config.sources import LiveSettings, load, read
 from artemis.api.config.table import ConfigError
+from artemis.api.programs.cli import tools
 from tests.support.image import image_environment
 from tests.support.paths import ROOT
 

@@ -14,8 +14,8 @@ from artemis.api.config.settings import HttpSettings
 from artemis.api.console.live import KEEPALIVE_SECONDS
 from artemis.api.protocols.admin.export import WAIT_MS_MAX as EXPORT_WAIT_MS_MAX
 from artemis.api.server.socket_protocol import PING_SECONDS
+from artemis.checks.definitions import TIMEOUT_MS_MAX as PROBE_MS_MAX
 from artemis.client.discovery.watch_cursor import WAIT_S_MAX as CLIENT_WAIT_S_MAX
-from artemis.health.definitions import TIMEOUT_MS_MAX as PROBE_MS_MAX
 from tests.support.paths import ROOT
 
 SETTINGS = HttpSettings()

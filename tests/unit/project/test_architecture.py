@@ -28,7 +28,7 @@ from tests.support.syntax_trees import (
     sources,
 )
 
-SERVICE, PROTOCOLS = f"{API}/service", f"{API}/protocols"
+SERVICE, PROTOCOLS, PROGRAMS, NODE = (f"{API}/{name}" for name in ("service", "protocols", "programs", "node"))
 TOOLS = ("jepsen-lite", "benchmarks")
 
 DOMAIN_LIBRARY = {
@@ -61,20 +61,17 @@ ARROWS = {
     API: {DOMAIN, CONSENSUS, API},
     CLIENT: {
         CLIENT,
-        "artemis.backoff",
+        "artemis.common.backoff",
         "artemis.errors",
         "artemis.model",
-        "artemis.region_ids",
-        "artemis.text",
-        "artemis.text_files",
-        "artemis.weights",
-        "artemis.worker_ids",
+        "artemis.regions.ids",
+        "artemis.common.text",
+        "artemis.common.text_files",
+        "artemis.traffic.weights",
+        "artemis.catalog.worker_ids",
     },
 }
 """What each folder may import of this package."""
-
-USERS_OF_THE_CLIENT = (f"{API}/cli/", f"{API}/bridge/", f"{API}/kubernetes/", f"{API}/mirror/")
-"""These programs run outside a node, and reach it through the Python client."""
 
 ABOVE_ALL = {
     "client/testing.py": "a registry and its client in one process; needs the extra testing",
@@ -85,33 +82,32 @@ USERS_OF_THE_TEST_REGISTRY = {"client/adapters/process_registry.py", "client/pyt
 
 LAYERS = {
     DOMAIN: (
-        "backup",
-        "cluster_settings snapshot upgrade_hold",
-        "registry evidence",
+        "cluster.backup",
+        "cluster.settings cluster.upgrade_hold snapshot",
+        "registry leases.evidence",
         "state commands",
-        "transactions observations",
+        "transactions history",
         "parts",
-        "key_versions",
-        "ownership losses",
-        "dismissals interruptions wall_times",
+        "keys.versions",
+        "apply outages",
         "teams",
         "keys",
         "coordination",
         "regions",
-        "nodes",
-        "health",
-        "management",
-        "auth members deduplication",
+        "consul",
+        "checks",
+        "traffic",
+        "access cluster deduplication",
         "catalog",
-        "leases changes management.routes",
-        "attribution",
-        "part management.model health.definitions",
+        "leases changes traffic.routes",
+        "access.attribution",
+        "part traffic.model checks.definitions",
         "teams.accounts",
         "teams.model",
-        "region_ids machines weights worker_ids ring sorted_names",
+        "regions.ids catalog.machines catalog.worker_ids traffic.weights",
         "model outcomes",
-        "backoff errors fields formats lower_case byte_source text text_files",
-        "auth.actor",
+        "common errors formats",
+        "access.actor",
     ),
     CONSENSUS: (
         "node",
@@ -134,23 +130,19 @@ LAYERS = {
         "credentials",
     ),
     API: (
-        "cli",
-        "bridge kubernetes",
-        "mirror",
-        "process",
-        "reload",
-        "workers",
-        "app",
-        "metrics metric_totals console",
+        "programs",
+        "node",
+        "console",
         "protocols.openapi",
         "protocols",
         "http jobs",
         "server",
         "service",
-        "load",
-        "config yaml_loader repeatable_options",
-        "file_reading parse_limits",
+        "common load",
+        "config",
     ),
+    PROGRAMS: ("cli", "bridge kubernetes", "mirror", "repeatable_options yaml_loader"),
+    NODE: ("process", "reload", "workers", "app", "metrics metric_totals"),
     PROTOCOLS: (
         "openapi",
         "admin artemis consul coordination dns eureka views watch xds",
@@ -160,19 +152,17 @@ LAYERS = {
     ),
     SERVICE: (
         "layer",
-        "declarative",
-        "consul identity mirror",
-        "eureka reports",
-        "events teams",
-        "coordination regions traffic",
-        "cluster registration",
-        "discovery",
-        "native writes",
-        "context history validation",
-        "access checks spelling",
+        "apply mirror",
+        "reports",
+        "consul eureka outages",
+        "history keys traffic",
+        "checks coordination",
+        "access.admin cluster regions registration teams",
+        "discovery writes",
+        "context findings validation",
+        "access sorting spelling",
         "clock pacing placement slicing waiters",
-        "bounded_cache endpoints errors operations replicated_registry text times work",
-        "crashes instance_states integers json_depth",
+        "bounded_cache crashes event_filters operations replicated_registry work",
     ),
     CLIENT: (
         "pytest_plugin",
@@ -202,12 +192,12 @@ A dotted name gives one file another layer than the rest of its package. ``__ini
 BROAD_EXCEPTS = {
     "api/jobs/supervisor.py:_run_once": "it is logged, and no error may leave a child process down for good",
     "api/service/discovery/filters.py:installed": "a user's filter may raise anything, and the node must start",
-    "api/service/events/recorder.py:_guarded_round": "no failure of the history may reach the registry",
-    "api/service/events/recorder.py:_on_applied": "an exception in a listener would stop the node",
-    "api/service/events/recorder.py:read": "a read of the history falls back to the replicated state",
-    "api/service/events/threads.py:_complete": "the border of a thread: the caller gets the exception",
+    "api/service/history/recorder.py:_guarded_round": "no failure of the history may reach the registry",
+    "api/service/history/recorder.py:_on_applied": "an exception in a listener would stop the node",
+    "api/service/history/recorder.py:read": "a read of the history falls back to the replicated state",
+    "api/service/history/threads.py:_complete": "the border of a thread: the caller gets the exception",
     "api/load/queue.py:metered": "passes everything on to the coroutine that it wraps, as yield from does",
-    "api/workers/channel.py:_on_call": "the border of a process: one failed request must not end a worker",
+    "api/node/workers/channel.py:_on_call": "the border of a process: one failed request must not end a worker",
     "client/adapters/gunicorn_worker.py:_prepare_application": "a URLconf may raise anything, and --reload survives it",
     "client/discovery/followed.py:_read": "a user's transport may raise anything, and the background watch tries again",
     "client/runtime/base.py:attempt": "a user's transport or callback may raise anything, and no task may end for it",
@@ -219,19 +209,19 @@ BROAD_EXCEPTS = {
 
 CACHES = {
     "api/protocols/views/service_metrics.py:_shown_states": "1,024 tuples of seven numbers",
-    "api/service/events/conversion.py:_instance_flags": "32 combinations of five flags",
-    "artemis/machines.py:origin_of": "1,024 addresses",
+    "api/service/history/conversion.py:_instance_flags": "32 combinations of five flags",
+    "artemis/catalog/machines.py:origin_of": "1,024 addresses",
     "api/service/registration/input_warnings.py:likely_field": "256 names of at most 64 characters",
     "api/service/access/authenticator.py:__init__": "4,096 addresses",
-    "api/service/access/jwt_format.py:public_key": "1,024 keys of at most 2 kB",
-    "api/service/identity/provider.py:tls_context": "100 CA files of at most 64 KiB",
+    "api/common/access/jwt_format.py:public_key": "1,024 keys of at most 2 kB",
+    "api/service/access/admin/provider.py:tls_context": "100 CA files of at most 64 KiB",
     "api/jobs/checks/connections.py:__init__": "50,000 addresses",
     "api/load/limits.py:__init__": "4,096 addresses",
     "api/http/cache.py:cached_header_test": "does not keep long headers",
     "api/config/machine.py:this_machine": "one value",
     "api/config/table.py:_fields": "by class",
     "api/config/table.py:settings": "one value",
-    "api/service/text.py:camel": "by names in the code",
+    "api/common/text.py:camel": "by names in the code",
     "api/protocols/dialects/snake.py:snake": "by names in the code",
     "api/protocols/dns/access.py:__init__": "4,096 addresses",
     "api/protocols/openapi/schemas.py:response_of": "by class",
@@ -246,7 +236,7 @@ CACHES = {
     "client/requests.py:_service_id_of": "4,096 host names",
     "client/adapters/service_calls.py:service_id_of": "4,096 host names",
     "client/adapters/service_calls.py:_parse_endpoint": "4,096 URLs of registered instances",
-    "artemis/lower_case.py:_later": "one value",
+    "artemis/common/lower_case.py:_later": "one value",
 }
 """Functions that remember their results, as ``path:function``, and why requests cannot fill the memory with them."""
 
@@ -354,7 +344,7 @@ MARKER = re.compile(r"\b(" + "|".join(("TO" + "DO", "FIX" + "ME", "X" + "XX", "H
 @pytest.mark.parametrize("folder", PRODUCT)
 def test_imports_go_one_way(folder: str) -> None:
     wrong = {name_of(path): found for path in sources(folder) if (found := wrong_arrows(folder, parsed(path)))}
-    for name in [name for name in wrong if name.startswith(USERS_OF_THE_CLIENT)]:
+    for name in [name for name in wrong if name.startswith(f"{PROGRAMS}/")]:  # they reach a node through the client
         if all(room_of(module) == CLIENT for module in wrong[name]):
             del wrong[name]
     assert wrong.keys() == {name for name in ABOVE_ALL if name.startswith(f"{folder}/")}
@@ -382,7 +372,12 @@ def test_every_file_and_package_has_a_layer(folder: str) -> None:
 
 
 def test_a_folder_of_the_service_layer_is_one_layer() -> None:
-    assert not [name for layer in LAYERS[SERVICE] for name in layer.split() if "." in name]
+    dotted = [name for layer in LAYERS[SERVICE] for name in layer.split() if "." in name]
+    assert all((ROOT / SERVICE / name.replace(".", "/")).is_dir() for name in dotted)
+
+
+def test_programs_do_not_import_the_service_layer() -> None:
+    assert not [name_of(path) for path in sources(PROGRAMS) if "service" in entries(parsed(path), API)]
 
 
 def foreign_private_members(tree: ast.AST) -> list[str]:
@@ -416,9 +411,9 @@ SERVICE_MAY_IMPORT = {
     "artemis.api.load.limits": "the memory limit and client addresses, which have no HTTP in them",
     "api/service/access/audit.py:orjson": "the format of its log file",
     "api/service/access/jwts.py:orjson": "the format of a JWT, which is the same in all protocols",
-    "api/service/identity/jwks.py:orjson": "the format of signing keys",
-    "api/service/identity/provider.py:orjson": "the node is the client of an identity provider",
-    "api/service/identity/provider.py:http": "the node is the client of an identity provider",
+    "api/common/access/jwks.py:orjson": "the format of signing keys",
+    "api/service/access/admin/provider.py:orjson": "the node is the client of an identity provider",
+    "api/service/access/admin/provider.py:http": "the node is the client of an identity provider",
 }
 
 
@@ -638,7 +633,7 @@ def test_every_folder_was_looked_at() -> None:
         (DOMAIN, "from artemis.consensus.messages import encode"),
         (DOMAIN, "from artemis import api"),
         (DOMAIN, "import artemis.client.parts"),
-        (CONSENSUS, "from artemis.api.app import App"),
+        (CONSENSUS, "from artemis.api.node.app import App"),
         (API, "from artemis.client import ArtemisClient"),
         (CLIENT, "from artemis.registry import Registry"),
         (CLIENT, "from artemis.api.names import NAMES"),
@@ -649,9 +644,9 @@ def test_an_arrow_the_wrong_way_is_seen(folder: str, line: str) -> None:
     assert wrong_arrows(folder, ast.parse(f"def late() -> None:\n    {line}"))
 
 
-@pytest.mark.parametrize("line", ["from artemis.api.app import App", "from artemis.api import app, service"])
+@pytest.mark.parametrize("line", ["from artemis.api.node.app import App", "from artemis.api import node, service"])
 def test_an_import_upwards_is_seen(line: str) -> None:
-    assert wrong_layers(API, "protocols", ast.parse(line)) == ["app"]
+    assert wrong_layers(API, "protocols", ast.parse(line)) == ["node"]
 
 
 @pytest.mark.parametrize(
@@ -660,7 +655,7 @@ def test_an_import_upwards_is_seen(line: str) -> None:
         (PROTOCOLS, "consul", "from artemis.api.protocols.watch.poll import WatchPoll", "watch"),
         (PROTOCOLS, "common", "from artemis.api.protocols import admin", "admin"),
         (SERVICE, "discovery", "from artemis.api.service.traffic.service import TrafficService", "traffic"),
-        (SERVICE, "checks", "from artemis.api.service.registration import checks", "registration"),
+        (SERVICE, "discovery", "from artemis.api.service.registration import renewals", "registration"),
         (CLIENT, "connection", "import artemis.client.registration.leases", "registration"),
         (CLIENT, "exits", "from artemis.client import ArtemisClient", "__init__"),
     ],

@@ -106,7 +106,11 @@ def pyright():
 @pytest.mark.parametrize(
     ("file", "name", "users"),
     [
-        ("api/cli/extras.py", "require_unix", ["api/cli/commands/run.py", "api/cli/commands/locks.py"]),
+        (
+            "api/programs/cli/extras.py",
+            "require_unix",
+            ["api/programs/cli/commands/run.py", "api/programs/cli/commands/locks.py"],
+        ),
         ("client/runtime/blocking.py", "iterate_sync", ["client/sync.py"]),
     ],
 )

@@ -14,16 +14,16 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from artemis.api.cli import extras, launcher, tools
+from artemis.api.programs.cli import extras, launcher, tools
 from tests.support.command_line import SERVER_COMMANDS
 from tests.support.paths import ROOT
 
 EXTRAS = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["optional-dependencies"]
 SERVER_MODULES = (
-    "api.cli.node",
-    "api.cli.authority",
-    "api.cli.convert.java",
-    *(f"api.cli.directories.{name}" for name in ("certificates", "cluster", "files", "installation")),
+    "api.programs.cli.node",
+    "api.programs.cli.authority",
+    "api.programs.cli.convert.java",
+    *(f"api.programs.cli.directories.{name}" for name in ("certificates", "cluster", "files", "installation")),
 )
 """Modules of ``artemis`` that only ``SERVER_COMMANDS`` import."""
 SERVER_IMPORTS = ("consensus.storage.restore",)
@@ -52,7 +52,7 @@ def run_with_only(extra: str | None, code: str) -> subprocess.CompletedProcess[s
 
 def modules_of_commands() -> Iterator[str]:
     """Every module of the command line, and all that they import from the project, also inside functions."""
-    for path in (ROOT / "api" / "cli").rglob("*.py"):
+    for path in (ROOT / "api" / "programs" / "cli").rglob("*.py"):
         module = ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
         if module in SERVER_MODULES:
             continue
@@ -66,13 +66,13 @@ def modules_of_commands() -> Iterator[str]:
 
 def test_the_commands_import_with_the_extra_cli():
     modules = set(modules_of_commands()) - {*SERVER_MODULES, *SERVER_IMPORTS}
-    assert {"api.bridge.connections", "api.cli.apply.run", "api.jobs.backups"} <= modules
+    assert {"api.programs.bridge.connections", "api.programs.cli.apply.run", "api.jobs.backups"} <= modules
     assert import_with_only("cli", *(f"artemis.{module}" for module in sorted(modules))).stderr == ""
 
 
 @pytest.mark.slow
 def test_the_sync_imports_with_the_extra_kubernetes():
-    assert import_with_only("kubernetes", "artemis.api.kubernetes.cli").stderr == ""
+    assert import_with_only("kubernetes", "artemis.api.programs.kubernetes.cli").stderr == ""
 
 
 @pytest.mark.slow

@@ -12,9 +12,9 @@ from types import SimpleNamespace
 import pytest
 
 from artemis import formats
+from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT
 from artemis.commands import LOG_FORMAT
 from artemis.teams.part import EditTeams
-from artemis.upgrade_hold import PREVIOUS_FORMAT
 from tests.support.syntax_trees import API, CLIENT, CONSENSUS, name_of, nodes, parsed, sources
 
 EXEMPT = ("consensus/storage/", "consensus/format_gate.py")

@@ -128,7 +128,8 @@ def test_an_installed_package_runs_away_from_the_tree_beside_folders_of_the_same
     (packages / "needed.pth").write_text(f"import sys; sys.path.append({str(Path(here).parent)!r})\n", encoding="utf-8")
     version = run(environment / "bin" / "artemis-node", "--version", cwd=tmp_path)
     assert version.startswith("artemis-node, version ")
-    probe = "import api, client, consensus, artemis.api.cli.node as cli; print(api.MINE, client.MINE, cli.__file__)"
+    probe = "import api, client, consensus, artemis.api.programs.cli.node as cli;"
+    probe += "print(api.MINE, client.MINE, cli.__file__)"
     where = run(python, "-c", probe, cwd=tmp_path).split()
     assert where[:2] == ["True", "True"]
     assert Path(where[2]).is_relative_to(environment)

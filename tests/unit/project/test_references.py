@@ -130,7 +130,7 @@ def test_every_hazard_and_promise_cited_is_explained() -> None:
     ],
 )
 def test_a_citation_of_nothing_is_seen(text: str, found: list[str]) -> None:
-    assert list(dangling(text, ROOT / "api" / "app.py")) == found
+    assert list(dangling(text, ROOT / "api" / "node" / "app.py")) == found
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from functools import partial
 
 import orjson
 
+from artemis.api.common.text import is_blank, shown
 from artemis.api.http.cache import Wanted, list_pieces, trimmed
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
@@ -28,11 +29,10 @@ from artemis.api.protocols.dialects.parsing import DialectRequest, parse_scope, 
 from artemis.api.service.discovery.consistency import ReadOptions, ReadResult
 from artemis.api.service.discovery.routing import NO_RULE
 from artemis.api.service.slicing import BATCH_BYTES, LIGHT_BATCH_SIZE, Slicer, slices
-from artemis.api.service.text import is_blank, shown
 from artemis.api.service.work import HOLD_STEP_BYTES, hold
 from artemis.changes import Change, Compacted, wire_instance
 from artemis.model import canonical
-from artemis.weights import CANARY
+from artemis.traffic.weights import CANARY
 
 NO_CONFIGS = "Request is null or request.discoveryConfigs is empty."
 NO_CONFIG = "Request is null or request.discoveryConfig is null."

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from artemis.api.common.errors import Rejected
+from artemis.api.common.integers import INT32_MAX, INT32_MIN, INT64_MAX
+from artemis.api.common.text import is_blank
 from artemis.api.http.json_bounds import BoundedJson
 from artemis.api.protocols.dialects.lenient_json import NAME_CHARACTERS_MAX, FieldName, JsonDocument, JsonObject, parse
-from artemis.api.service.errors import Rejected
-from artemis.api.service.integers import INT32_MAX, INT32_MIN, INT64_MAX
-from artemis.api.service.text import is_blank
-from artemis.management.model import Author
 from artemis.model import Instance
+from artemis.traffic.model import Author
 
 _NAMES = {
     name.lower(): name

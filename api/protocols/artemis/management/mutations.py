@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import groupby
 from typing import NamedTuple, TypeVar
 
+from artemis.api.common.errors import Rejected
 from artemis.api.protocols.artemis.management.bodies import (
     children,
     ids,
@@ -22,8 +23,8 @@ from artemis.api.protocols.artemis.management.bodies import (
     texts,
 )
 from artemis.api.protocols.dialects.lenient_json import JsonObject
-from artemis.api.service.errors import Rejected
-from artemis.management.edits import (
+from artemis.model import canonical
+from artemis.traffic.edits import (
     Begin,
     DeleteGroup,
     DeleteLink,
@@ -41,10 +42,9 @@ from artemis.management.edits import (
     PutTags,
     ReleaseLink,
 )
-from artemis.management.model import Group, GroupKey, LogicalInstance, RouteRule, Target
-from artemis.management.routes import ACTIVE, CANARY_RULE, WEIGHT_UNSET, WEIGHTED
-from artemis.management.routing import Routing
-from artemis.model import canonical
+from artemis.traffic.model import Group, GroupKey, LogicalInstance, RouteRule, Target
+from artemis.traffic.routes import ACTIVE, CANARY_RULE, WEIGHT_UNSET, WEIGHTED
+from artemis.traffic.routing import Routing
 
 CANARY_ZONE = "canary"
 

@@ -8,6 +8,7 @@ from heapq import merge
 from operator import itemgetter
 from typing import NamedTuple
 
+from artemis.api.common.errors import Rejected
 from artemis.api.protocols.artemis.management.bodies import instance, integer, text
 from artemis.api.protocols.artemis.management.rows import (
     KEYS,
@@ -23,10 +24,9 @@ from artemis.api.protocols.artemis.management.rows import (
     tags_row,
 )
 from artemis.api.protocols.dialects.lenient_json import JsonObject
-from artemis.api.service.errors import Rejected
-from artemis.management.model import Group, LogKind, Target, TargetKind
-from artemis.management.part import Management
 from artemis.model import canonical
+from artemis.traffic.model import Group, LogKind, Target, TargetKind
+from artemis.traffic.part import Management
 
 Rows = Callable[[JsonObject, Management], Iterable[Row | None]]
 """Returns the rows of a list in id order, with None for each row to skip. The rows are consumed across event-loop

@@ -12,6 +12,8 @@ from functools import partial
 import msgspec
 import orjson
 
+from artemis.api.common.errors import Rejected
+from artemis.api.common.integers import INT64_MAX
 from artemis.api.http.cache import join_batches
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
@@ -31,13 +33,11 @@ from artemis.api.protocols.dialects.java import JAVA, Java, response_status
 from artemis.api.protocols.dialects.lenient_json import JsonObject
 from artemis.api.service import operations
 from artemis.api.service.discovery.catalog import CatalogReads
-from artemis.api.service.errors import Rejected
-from artemis.api.service.integers import INT64_MAX
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
 from artemis.api.service.traffic.edit_limits import ITEMS_MAX
-from artemis.management.edits import Edit
-from artemis.management.routing import Routing
 from artemis.model import canonical
+from artemis.traffic.edits import Edit
+from artemis.traffic.routing import Routing
 
 NO_SERVICE_ID = "Request is null or request.servcieId is null."
 """The message of the Java server, including its typo."""

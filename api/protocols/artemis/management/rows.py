@@ -11,7 +11,8 @@ from collections.abc import Iterator, Mapping
 import orjson
 
 from artemis.api.protocols.dialects.java import instance_fields
-from artemis.management.model import (
+from artemis.model import Instance
+from artemis.traffic.model import (
     FailoverChange,
     Group,
     GroupKey,
@@ -26,7 +27,6 @@ from artemis.management.model import (
     Target,
     TargetKind,
 )
-from artemis.model import Instance
 
 Row = dict[str, object]
 

@@ -19,6 +19,7 @@ from typing import NoReturn
 from starlette.status import WS_1013_TRY_AGAIN_LATER
 from starlette.types import Message
 
+from artemis.access.scopes import ServiceScope
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.sockets import ApiSocket
 from artemis.api.load.limits import LimitReached
@@ -28,7 +29,6 @@ from artemis.api.protocols.artemis.push.sessions import BEHIND, SUBSCRIPTIONS, P
 from artemis.api.service.access.guard import Grant
 from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.discovery.feed import Behind, Subscription
-from artemis.auth.scopes import ServiceScope
 from artemis.changes import Change, InstanceChange
 
 

@@ -12,12 +12,12 @@ from functools import partial
 import orjson
 from starlette.exceptions import HTTPException
 
+from artemis.api.common.text import is_blank
 from artemis.api.config.settings import SERVICE_ID_CHARACTERS_MAX
 from artemis.api.http.json_bounds import bounded
 from artemis.api.protocols.dialects.java import JAVA, instance_fields
 from artemis.api.protocols.dialects.lenient_json import JsonDocument, parse
 from artemis.api.service.clock import time_of
-from artemis.api.service.text import is_blank
 from artemis.api.service.validation import InstanceRef, InstanceSpec, ItemFailure
 from artemis.changes import Change, reload_of, wire_instance
 from artemis.model import canonical

@@ -12,12 +12,12 @@ from typing import Literal, NamedTuple
 import orjson
 from starlette.exceptions import HTTPException
 
+from artemis.api.common.text import shown
+from artemis.api.common.times import iso_time
 from artemis.api.http.json_bounds import bounded
 from artemis.api.protocols.dialects.lenient_json import JsonDocument, parse
 from artemis.api.protocols.dialects.snake import CAMEL_NAMES, SNAKE_NAMES, instance_fields
 from artemis.api.service.clock import time_of
-from artemis.api.service.text import shown
-from artemis.api.service.times import iso_time
 from artemis.changes import Change, reload_of, wire_instance
 from artemis.model import Instance
 

@@ -11,6 +11,9 @@ from typing import NoReturn
 
 from starlette.types import Message
 
+from artemis.access.scopes import ServiceScope
+from artemis.api.common.errors import ReadDenied
+from artemis.api.common.text import is_blank, shown
 from artemis.api.config.settings import SERVICE_ID_CHARACTERS_MAX
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.sockets import ApiSocket, text_frame
@@ -27,9 +30,6 @@ from artemis.api.protocols.artemis.push.rust_messages import (
 from artemis.api.protocols.artemis.push.sessions import PushSession, PushSessions
 from artemis.api.service.access.read_limits import may_read, require_reads
 from artemis.api.service.discovery.feed import Behind, ChangeBatch, Subscription
-from artemis.api.service.errors import ReadDenied
-from artemis.api.service.text import is_blank, shown
-from artemis.auth.scopes import ServiceScope
 from artemis.changes import Change
 from artemis.model import canonical
 

@@ -17,6 +17,7 @@ from itertools import islice
 
 from msgspec.structs import replace
 
+from artemis.api.common.text import camel, shown
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request, invalid_field
 from artemis.api.http.options import WriteOptions, call_context
@@ -39,7 +40,6 @@ from artemis.api.service.registration.input_warnings import (
     value_warnings,
 )
 from artemis.api.service.registration.service import WriteResult
-from artemis.api.service.text import camel, shown
 from artemis.api.service.validation import InstanceSpec, PlacementRule, WritePolicy
 
 NO_INSTANCES = "request.instances is null or empty."

@@ -1,4 +1,4 @@
-"""Runs ``lifecycle.serve`` for a simulated member, wired as in ``api/process.py``."""
+"""Runs ``lifecycle.serve`` for a simulated member, wired as in ``api/node/process.py``."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from types import SimpleNamespace
 import pytest
 from prometheus_client import CollectorRegistry
 
-from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http.application import Application
 from artemis.api.jobs.capacity import CapacityJob
+from artemis.api.node.app import create_app
 from artemis.api.protocols.common.deployment import of_http_settings
 from artemis.api.server import request_age
 from artemis.api.server.lifecycle import ListeningSocket, Parts, serve
-from artemis.api.service.reports.health import HealthFinding
+from artemis.api.service.findings import HealthFinding
 from artemis.consensus.messages import Message
 from artemis.consensus.node import ConsensusNode
 from artemis.model import Member

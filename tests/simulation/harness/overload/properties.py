@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from artemis.api.service.reports.health import HealthFinding
+from artemis.api.service.findings import HealthFinding
 from artemis.changes import Change
 from artemis.registry import Registry
 from tests.simulation.harness.overload.clients import TTL_S, LeaseOwner, PythonClient, SessionClient

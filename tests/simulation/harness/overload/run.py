@@ -12,7 +12,7 @@ from functools import partial
 from itertools import combinations
 
 from artemis.api.config.settings import HttpSettings
-from artemis.health.verdicts import WINDOW_MS_MIN
+from artemis.checks.verdicts import WINDOW_MS_MIN
 from tests.simulation.harness.cluster import Cluster, Machine
 from tests.simulation.harness.conditions import Conditions
 from tests.simulation.harness.directed import followers_of, leader_of, settle

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from artemis.api.cli import tools
 from artemis.api.config.sources import load
 from artemis.api.config.table import ConfigError, flatten
+from artemis.api.programs.cli import tools
 
 
 @pytest.mark.parametrize("data_files", [(), ("admin-token", "legacy-access")])

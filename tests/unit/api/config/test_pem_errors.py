@@ -7,13 +7,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from artemis.api.cli.authority import CertificateAuthority
 from artemis.api.config.sources import load
 from artemis.api.config.table import ConfigError
 from artemis.api.config.tls import check_import_certificate, load_certificates, read_check_cas
+from artemis.api.programs.cli.authority import CertificateAuthority
 from artemis.client.connection.certificates import tls_context
+from artemis.common.text_files import pem_problem
 from artemis.errors import InvalidInput
-from artemis.text_files import pem_problem
 
 AUTHORITY = CertificateAuthority.create("test CA")
 ISSUED = AUTHORITY.issue("n1", ["127.0.0.1"])

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from artemis.api import process
-from artemis.api.cli.authority import CertificateAuthority
 from artemis.api.config.rules import read_secret
 from artemis.api.config.sources import load
 from artemis.api.config.table import ConfigError
 from artemis.api.config.tls import load_certificates, read_check_cas
+from artemis.api.node import process
+from artemis.api.programs.cli.authority import CertificateAuthority
 from artemis.api.server.lifecycle import StartError
 
 IS_ROOT = os.geteuid() == 0

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from artemis.api.cli import node, tools
 from artemis.api.config.sources import LiveSettings, load, read
+from artemis.api.programs.cli import node, tools
 
 FILE = "n1/member.toml"
 

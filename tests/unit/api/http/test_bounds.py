@@ -13,11 +13,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from starlette.exceptions import HTTPException
 
+from artemis.api.common import json_depth
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http import json_bounds as bounds
 from artemis.api.http.json_bounds import VALUES_BESIDE_ITEMS, VALUES_PER_ITEM, bounded
 from artemis.api.server.socket_protocol import MESSAGE_BYTES_MAX
-from artemis.api.service import json_depth
 from tests.support.http import ADMIN, Api
 from tests.support.json_values import VALUES
 from tests.support.loopback import LoopbackCluster

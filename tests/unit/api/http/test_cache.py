@@ -25,8 +25,8 @@ from artemis.api.service.discovery.routing import EMPTY_TABLE, RoutingTable
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE, MEDIUM_BATCH_SIZE
 from artemis.catalog.services import ServiceView
 from artemis.changes import Compacted
-from artemis.management.routes import Routes
 from artemis.model import Record
+from artemis.traffic.routes import Routes
 from tests.support.loopback import LoopbackCluster
 from tests.support.replica import Replica, instance, register
 

@@ -4,9 +4,9 @@ import orjson
 import pytest
 from msgspec.structs import replace
 
+from artemis.access.tokens import PutToken, Token
 from artemis.api.config.settings import AccessSettings
 from artemis.api.service.access.authenticator import digest_of
-from artemis.auth.tokens import PutToken, Token
 from tests.support import eureka
 from tests.support.open_connections import IDLE_S, LOOKUP, Server, heartbeat
 from tests.support.virtual_time import run

@@ -8,13 +8,13 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
+from artemis.access.issuers import Issuer, PutIssuer
+from artemis.access.tokens import ExtendedToken, PutExtendedToken, PutToken, Token
+from artemis.api.common.access.jwks import parse_jwks
 from artemis.api.config.settings import AccessSettings
 from artemis.api.load.queue import ITEMS_PER_STEP, ITERATION_S, Account
 from artemis.api.service.access.authenticator import digest_of
-from artemis.api.service.identity.jwks import parse_jwks
 from artemis.api.service.pacing import BEAT_MS, GROUP_INTERVAL_MS, LEAD_MS, PATIENCE_S_MAX
-from artemis.auth.issuers import Issuer, PutIssuer
-from artemis.auth.tokens import ExtendedToken, PutExtendedToken, PutToken, Token
 from artemis.model import key_of
 from benchmarks.eureka_load import registration
 from tests.support.identity import jwk, sign

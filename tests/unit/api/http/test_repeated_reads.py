@@ -8,12 +8,12 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
+from artemis.access.tokens import DeleteToken, PutToken, Token
 from artemis.api.config.settings import AccessSettings
 from artemis.api.http import repeats
 from artemis.api.load.queue import ITERATION_S, WorkQueue
 from artemis.api.server import http_protocol, plans
 from artemis.api.service.access.authenticator import digest_of
-from artemis.auth.tokens import DeleteToken, PutToken, Token
 from artemis.errors import Unavailable
 from tests.support.cycles import cyclic_garbage
 from tests.support.open_connections import IDLE_S, LOOKUP, Server, get, heartbeat, virtual

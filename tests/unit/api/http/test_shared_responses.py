@@ -13,10 +13,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from artemis.access.scopes import ServiceScope
 from artemis.api.http import response_cache, single_flight, streaming
 from artemis.api.http.response_cache import Content, ResponseCache, SharedList
 from artemis.api.service.work import WorkStopped, pause
-from artemis.auth.scopes import ServiceScope
 from tests.support.sockets import played
 
 SHARED = [None, SharedList()]

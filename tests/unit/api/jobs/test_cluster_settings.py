@@ -9,13 +9,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from artemis.api import reload
 from artemis.api.config.sources import LiveSettings, load, read
 from artemis.api.config.table import flatten
 from artemis.api.jobs import cluster_settings
 from artemis.api.jobs.cluster_settings import SettingsJob, lost_settings, settings_findings
+from artemis.api.node import reload
 from artemis.catalog.commands import Quota, SetQuota
-from artemis.cluster_settings import DEFAULT_SETTINGS, stored_settings
+from artemis.cluster.settings import DEFAULT_SETTINGS, stored_settings
 from artemis.consensus.node import ConsensusNode, NodeConfig
 from artemis.model import Member
 from tests.support.polling import until_async

@@ -12,7 +12,7 @@ import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
 from artemis.api.load.meter import INTERVAL_S, QUIET_INTERVAL_S, THRESHOLD_S, CpuShare, StallLog, StallMonitor
-from artemis.api.metrics import EventLoopMetrics
+from artemis.api.node.metrics import EventLoopMetrics
 
 
 class ManualLoop:

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from artemis.api.load.verdict import REPORT_SIZE_MAX, OverloadDetector, Pressure
 from artemis.consensus.status import ServingStatus
-from artemis.evidence import Evidence, Renewal
+from artemis.leases.evidence import Evidence, Renewal
 from artemis.model import identity
 
 HEALTHY = ServingStatus(node_id="n1", term=1, leader_id="n2", known_leader=True, apply_lag_ms=100, ready=True)

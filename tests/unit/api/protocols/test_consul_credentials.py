@@ -1,7 +1,7 @@
 """Credentials in a check's definition in the catalog, including those that earlier releases stored."""
 
+from artemis.api.common.foreign.consul import Check
 from artemis.api.protocols.consul.encoding import encode_check
-from artemis.api.service.native.consul import Check
 
 
 def test_stored_credentials_are_not_shown():

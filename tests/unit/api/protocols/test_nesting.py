@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from starlette.exceptions import HTTPException
 
+from artemis.api.common import json_depth
 from artemis.api.protocols.eureka import xml
-from artemis.api.service import json_depth
 from tests.support.http import Api
 from tests.support.json_values import VALUES
 from tests.support.loopback import LoopbackCluster

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from artemis.api.service.text import camel
+from artemis.api.common.text import camel
 from tests.support.http import camel_instance
 from tests.support.operating import Lab, member
 

@@ -9,9 +9,9 @@ from contextlib import ExitStack
 import pytest
 import uvloop
 
-from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
 from artemis.api.load.queue import ITERATION_S, LATE_S, OVERDUE_S
+from artemis.api.node.app import create_app
 from artemis.api.server import acceptor
 from artemis.api.server.acceptor import WAITING_MIN, Acceptor
 from artemis.api.server.lifecycle import uvicorn_config

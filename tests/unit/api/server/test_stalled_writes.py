@@ -10,7 +10,7 @@ from uvicorn.server import ServerState
 from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.server.request_age import RequestAgeTracker
-from artemis.api.service.declarative import service as declarative
+from artemis.api.service.apply import service as declarative
 from tests.support.sample_site import HEADERS, Site
 from tests.support.sample_writes import WRITES
 from tests.support.transports import ToldTransport

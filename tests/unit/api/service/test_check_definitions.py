@@ -5,10 +5,10 @@ from base64 import b64encode
 import msgspec
 import pytest
 
-from artemis.api.service.checks.networks import CheckNetworks
-from artemis.api.service.checks.targets import describe_target, resolve_target, validate_checks, without_credentials
+from artemis.api.common.checks.networks import CheckNetworks
+from artemis.api.common.checks.targets import describe_target, resolve_target, validate_checks, without_credentials
+from artemis.checks.definitions import CheckDefinition
 from artemis.errors import InvalidInput
-from artemis.health.definitions import CheckDefinition
 from artemis.model import Instance
 
 NETWORKS = CheckNetworks(["10.0.0.0/8", "fd12::/16"])

@@ -2,8 +2,8 @@
 
 import pytest
 
-from artemis.api.cli.tools import main
-from artemis.api.service.checks.networks import CheckNetworks
+from artemis.api.common.checks.networks import CheckNetworks
+from artemis.api.programs.cli.tools import main
 
 EVERYTHING = "0.0.0.0/0 ::/0"
 

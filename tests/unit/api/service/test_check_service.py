@@ -7,23 +7,18 @@ import asyncio
 import msgspec
 import pytest
 
+from artemis.api.common.checks.specs import CheckSpec
+from artemis.api.common.errors import NotFound, PermissionDenied
 from artemis.api.config.settings import AccessSettings, CheckSettings, HttpSettings
 from artemis.api.service.access.principal import RANKS, ClientCredentials, Policy, Principal
 from artemis.api.service.checks.results import ProbeResult
-from artemis.api.service.checks.specs import CheckSpec
-from artemis.api.service.errors import NotFound, PermissionDenied
-from artemis.api.service.registration.checks import (
-    NOTE_BYTES_MAX,
-    SHARED_KEY_CHARACTERS_MAX,
-    TTL_BATCH_MAX,
-    truncated_note,
-)
+from artemis.api.service.checks.service import NOTE_BYTES_MAX, SHARED_KEY_CHARACTERS_MAX, TTL_BATCH_MAX, truncated_note
 from artemis.api.service.reports.checks import CheckQuery
 from artemis.api.service.validation import WritePolicy
+from artemis.checks.commands import Report
+from artemis.checks.definitions import NAME_CHARACTERS_MAX
 from artemis.consensus.settings import Limits
 from artemis.errors import InvalidInput, RequestIdReused
-from artemis.health.commands import Report
-from artemis.health.definitions import NAME_CHARACTERS_MAX
 from artemis.model import Instance, NativeRegistration
 from tests.support.loopback import LoopbackCluster
 from tests.support.service_layer import KEY, POLICY, call, layer_of, listed, spec

@@ -5,10 +5,10 @@ from click.testing import CliRunner
 from cryptography import x509
 from msgspec.structs import replace
 
-from artemis.api.cli.commands.tls import tls
 from artemis.api.config.machine import cpu_cores
 from artemis.api.jobs.slowness import SAMPLES, SlowMembers
 from artemis.api.load.verdict import CpuUsage, Pressure
+from artemis.api.programs.cli.commands.tls import tls
 from tests.support.loopback import LoopbackCluster
 
 

@@ -5,12 +5,12 @@ from random import Random
 import pytest
 
 from artemis.api.console.chart import chart_of
-from artemis.api.service.events.chart import PERIODS
+from artemis.api.service.history.chart import PERIODS
 from artemis.api.service.reports.diagnosis import Finding, format_time
 from artemis.api.service.reports.outage_causes import OutageReport
-from artemis.management.edits import Begin, End, Manage
-from artemis.management.model import Author, Target
 from artemis.part import StateLimits
+from artemis.traffic.edits import Begin, End, Manage
+from artemis.traffic.model import Author, Target
 from tests.support.history_writes import apply, register, unregister
 from tests.support.linked_node import at
 from tests.support.loopback import LoopbackCluster

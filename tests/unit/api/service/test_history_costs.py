@@ -8,16 +8,17 @@ from random import Random
 
 import pytest
 
-from artemis.api.service.events import disk, outage_table, recorder, store
-from artemis.api.service.events.chart import PERIODS
-from artemis.api.service.events.errors import StoreBlocked
-from artemis.api.service.events.model import Flag
+from artemis.api.service.history import disk, recorder, store
+from artemis.api.service.history.chart import PERIODS
+from artemis.api.service.history.errors import StoreBlocked
+from artemis.api.service.history.model import Flag
+from artemis.api.service.history.outages import table as outage_table
 from artemis.catalog.commands import Register, Registration
-from artemis.management import sweep
-from artemis.management.edits import Begin, Manage
-from artemis.management.model import Author, Target
-from artemis.observations import Observations
+from artemis.history.observations import Observations
 from artemis.part import StateLimits
+from artemis.traffic import sweep
+from artemis.traffic.edits import Begin, Manage
+from artemis.traffic.model import Author, Target
 from tests.support.history_writes import apply, names, outage, register, unregister
 from tests.support.linked_node import at
 from tests.support.loopback import LoopbackCluster

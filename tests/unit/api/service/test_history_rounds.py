@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from artemis.api.service.events import recorder
-from artemis.api.service.events.model import Flag
+from artemis.api.service.history import recorder
+from artemis.api.service.history.model import Flag
 from artemis.part import StateLimits
 from tests.support.history_writes import names, register
 from tests.support.linked_node import at

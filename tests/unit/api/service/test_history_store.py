@@ -10,14 +10,14 @@ from collections import Counter
 
 import pytest
 
-from artemis.api.service.events import conversion, disk, entries, model, recorder
-from artemis.api.service.events.chart import PERIODS
-from artemis.api.service.events.conversion import public_url
-from artemis.auth.scopes import ServiceScope
+from artemis.access.scopes import ServiceScope
+from artemis.api.service.history import conversion, disk, entries, model, recorder
+from artemis.api.service.history.chart import PERIODS
+from artemis.api.service.history.conversion import public_url
 from artemis.catalog.commands import Unregister
-from artemis.management.edits import Begin, Manage
-from artemis.management.model import Author, Target
 from artemis.part import StateLimits
+from artemis.traffic.edits import Begin, Manage
+from artemis.traffic.model import Author, Target
 from tests.support.history_writes import DAY_MS, apply, names, outage, register
 from tests.support.linked_node import at
 from tests.support.loopback import EPOCH_MS, LoopbackCluster

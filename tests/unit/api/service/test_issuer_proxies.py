@@ -7,9 +7,9 @@ import httpx
 import pytest
 import trustme
 
-from artemis.api.service.identity.provider import FetchError, fetch_keys
-from artemis.api.service.identity.proxies import proxy_for
-from artemis.auth.issuers import KeySource
+from artemis.access.issuers import KeySource
+from artemis.api.service.access.admin.provider import FetchError, fetch_keys
+from artemis.api.service.access.admin.proxies import proxy_for
 from tests.support.identity import DISCOVERY, Provider
 
 PROXY = "http://127.0.0.1:9"

@@ -5,11 +5,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from artemis import losses, snapshot
-from artemis.api.service.reports.lost_services import service_findings
+from artemis import snapshot
+from artemis.api.service.outages.lost_services import service_findings
 from artemis.catalog import tombstones
-from artemis.health.commands import CheckedRegistration, RegisterChecked
-from artemis.losses import DismissLosses
+from artemis.checks.commands import CheckedRegistration, RegisterChecked
+from artemis.outages import losses
+from artemis.outages.losses import DismissLosses
 from tests.support.checks import TTL, CheckedReplica
 from tests.support.replica import Replica, frozen_bytes, instance, unregister
 

@@ -8,16 +8,18 @@ from contextlib import closing
 import pytest
 
 from artemis import snapshot
-from artemis.api.service.events import outage_queries, outage_table, recorder, serving
-from artemis.api.service.events.outage_model import Kind
-from artemis.auth.scopes import ServiceScope
+from artemis.access.scopes import ServiceScope
+from artemis.api.service.history import recorder, serving
+from artemis.api.service.history.outages import queries as outage_queries
+from artemis.api.service.history.outages import table as outage_table
+from artemis.api.service.history.outages.model import Kind
 from artemis.catalog.commands import Register, Registration, Unregister
 from artemis.commands import Proposal, encode_entry, encode_proposal
-from artemis.losses import DismissLosses
-from artemis.management.model import Target
+from artemis.outages.losses import DismissLosses
 from artemis.part import StateLimits
 from artemis.teams.model import Team
 from artemis.teams.part import EditTeams
+from artemis.traffic.model import Target
 from artemis.transactions import Transaction
 from tests.support.linked_node import at
 from tests.support.loopback import EPOCH_MS, LoopbackCluster

@@ -9,8 +9,8 @@ from itertools import permutations, product
 
 import pytest
 
-from artemis.management.edits import DeleteRule, Manage, PutRule, SetRetention
-from artemis.management.model import Author, LogBounds
+from artemis.traffic.edits import DeleteRule, Manage, PutRule, SetRetention
+from artemis.traffic.model import Author, LogBounds
 from tests.support.operating import ANN, Lab, member, succeeded
 
 

@@ -7,8 +7,8 @@ import json
 
 import pytest
 
-from artemis.management.edits import Manage, PutGroup, PutLink, PutRule, ReleaseLink
-from artemis.management.model import Author, GroupKey
+from artemis.traffic.edits import Manage, PutGroup, PutLink, PutRule, ReleaseLink
+from artemis.traffic.model import Author, GroupKey
 from tests.support.operating import ANN, Lab, member, warnings_of
 
 RULE = {"service_id": "orders", "rule": "canary"}

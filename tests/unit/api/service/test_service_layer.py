@@ -7,22 +7,22 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from artemis.api.common.errors import PermissionDenied, Unauthenticated
+from artemis.api.common.foreign.eureka import EUREKA_FIELDS
 from artemis.api.config.settings import AccessSettings
 from artemis.api.service import slicing
 from artemis.api.service.access.principal import ClientCredentials
 from artemis.api.service.context import CallContext, Deadline
-from artemis.api.service.errors import PermissionDenied, Unauthenticated
-from artemis.api.service.events.matching import HistoryQuery
-from artemis.api.service.native.eureka import EUREKA_FIELDS
+from artemis.api.service.history.matching import HistoryQuery
 from artemis.api.service.reports.inventory import InventoryQuery
 from artemis.api.service.traffic.service import Intent
 from artemis.api.service.validation import WritePolicy
 from artemis.api.service.writes.commit import commit, optimistic, update
 from artemis.catalog.commands import InstanceIs, Register, Registration, Renew
 from artemis.errors import RequestIdReused, Unavailable
-from artemis.management.model import Target
 from artemis.model import Instance, is_available
 from artemis.outcomes import Transacted
+from artemis.traffic.model import Target
 from tests.support.loopback import LoopbackCluster
 from tests.support.service_layer import KEY, POLICY, call, layer_of, listed, spec
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from artemis.api.service.events.conversion import keys_row
+from artemis.api.service.history.conversion import keys_row
 from artemis.api.service.spelling import COMPARED_MAX, closest_name
 from artemis.keys.model import KeysChanged
 

@@ -6,11 +6,11 @@ import sys
 
 import pytest
 
-from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
+from artemis.api.node.app import create_app
 from artemis.api.service import slicing
 from artemis.api.service.traffic import availability, coverage, effects
-from artemis.management.model import Target
+from artemis.traffic.model import Target
 from tests.support.operating import ANN, Lab, member, succeeded, warnings_of
 
 V1 = {"instance": {"service_id": "vault", "instance_id": "v1"}}

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from artemis.api.service.events import conversion
-from artemis.api.service.events.conversion import Circumstances, instance_row, public_url, without_secrets
-from artemis.api.service.events.model import FieldChange, InstanceEvent, KeyEvent
+from artemis.api.service.history import conversion
+from artemis.api.service.history.conversion import Circumstances, instance_row, public_url, without_secrets
+from artemis.api.service.history.model import FieldChange, InstanceEvent, KeyEvent
 from tests.support.replica import change, instance, record
 
 ADDRESSES = st.from_regex(r"(redis://|jdbc:db://)?[a-c]{1,2}(:6379)?(/x)?", fullmatch=True)

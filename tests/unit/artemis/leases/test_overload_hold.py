@@ -7,15 +7,16 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from artemis import backup, snapshot
+from artemis import snapshot
 from artemis.api.load.limits import ResourceLimits
-from artemis.evidence import Evidence, Renewal
+from artemis.catalog.machines import origin_of
+from artemis.cluster import backup
 from artemis.leases import overload
+from artemis.leases.evidence import Evidence, Renewal
 from artemis.leases.overload import REPORT_MS, ReportMissed, ReportOverload
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
 from artemis.leases.table import LEASE_STAMP_ERROR_MS
-from artemis.machines import origin_of
 from tests.support.checks import PASSING_TCP, TTL, CheckedReplica
 from tests.support.replica import frozen_bytes, instance, renew_keys
 

@@ -9,14 +9,14 @@ import pytest
 from artemis import snapshot
 from artemis.catalog.commands import Renew
 from artemis.changes import OWN
-from artemis.health.commands import CheckedRegistration, RegisterChecked, ReportTtl, TtlResult
-from artemis.health.definitions import CheckDefinition
+from artemis.checks.commands import CheckedRegistration, RegisterChecked, ReportTtl, TtlResult
+from artemis.checks.definitions import CheckDefinition
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
-from artemis.management.model import Author, FailoverChange, Target
 from artemis.model import NativeRegistration
 from artemis.regions import failover
 from artemis.regions.commands import POLICY_REGIONS_MAX, DeleteImport, RemotePut, SetFailover
+from artemis.traffic.model import Author, FailoverChange, Target
 from tests.support.regions import ImportingReplica, bring_back, delete, pull_out, put
 from tests.support.replica import frozen_bytes, instance, unregister
 

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from artemis import backup, snapshot
+from artemis import snapshot
 from artemis.catalog.commands import Quota, SetQuota
 from artemis.changes import IMPORTED, OWN, Compacted
+from artemis.checks.commands import SetChecks
+from artemis.cluster import backup
 from artemis.consensus.digests import MemoryScrub
-from artemis.health.commands import SetChecks
-from artemis.management.edits import Begin, Manage, PutLogical, PutRule
-from artemis.management.model import Author, Target
 from artemis.model import NativeRegistration, encode_instance
 from artemis.outcomes import Imported
 from artemis.part import StateLimits
@@ -24,6 +23,8 @@ from artemis.regions.commands import (
     PutImport,
     RemotePut,
 )
+from artemis.traffic.edits import Begin, Manage, PutLogical, PutRule
+from artemis.traffic.model import Author, Target
 from tests.support.regions import LINK, ImportingReplica, delete, pull_out, put
 from tests.support.replica import contents, frozen_bytes, instance, unregister
 

@@ -9,7 +9,8 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from artemis import backup, snapshot
+from artemis import snapshot
+from artemis.cluster import backup
 from artemis.commands import LOG_FORMAT, encode_entry
 from artemis.consensus.members import MEMBERS, Configurations
 from artemis.consensus.storage import records, snapshot_file

@@ -14,8 +14,8 @@ from unittest.mock import Mock
 import pytest
 from cryptography import x509
 
-from artemis.api.cli import tools
-from artemis.api.cli.authority import CA_DAYS, CertificateAuthority
+from artemis.api.programs.cli import tools
+from artemis.api.programs.cli.authority import CA_DAYS, CertificateAuthority
 from artemis.client.connection.certificates import tls_context
 from artemis.consensus.tls.certificates import Certificates, ClientCertificates, TlsFiles, TlsPolicy
 from artemis.consensus.tls.connection import AT_ONCE_BYTES_MAX, CHUNK_BYTES, RECORD_BYTES, Defer, TlsConnection
@@ -275,7 +275,7 @@ def test_the_end_is_that_of_the_certificate_or_of_its_authority(files: Files, da
 
 
 def test_the_successor_of_a_ca_does_not_hide_its_expiry(files: Files, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("artemis.api.cli.authority.CA_DAYS", 3)
+    monkeypatch.setattr("artemis.api.programs.cli.authority.CA_DAYS", 3)
     expiring = CertificateAuthority.create("test CA")  # the same name as its successor
     assert files.node.ca_file is not None
     for issuer, days in ((expiring, 3), (CA, 365)):

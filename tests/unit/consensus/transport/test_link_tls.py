@@ -17,7 +17,7 @@ from typing import Literal
 
 import pytest
 
-from artemis.api.cli.authority import CertificateAuthority
+from artemis.api.programs.cli.authority import CertificateAuthority
 from artemis.consensus import messages
 from artemis.consensus.members import PeerSet
 from artemis.consensus.tls.certificates import Certificates, TlsFiles

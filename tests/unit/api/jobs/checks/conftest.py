@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 
+from artemis.api.common.checks.networks import CheckNetworks
 from artemis.api.jobs.checks.closer import Closer
 from artemis.api.jobs.checks.connections import Connector
 from artemis.api.jobs.checks.prober import Prober
 from artemis.api.jobs.checks.resolver import Resolver
-from artemis.api.service.checks.networks import CheckNetworks
 from tests.support.check_tls import authorities
 from tests.support.probes import NoLag
 

@@ -10,13 +10,13 @@ import uvicorn
 from OpenSSL import SSL
 from OpenSSL._util import lib
 
+from artemis.api.common.checks.networks import CheckNetworks
+from artemis.api.common.checks.targets import resolve_target
 from artemis.api.jobs.checks.connections import Connector
 from artemis.api.jobs.checks.tls import TlsConnection, TlsContext
-from artemis.api.service.checks.networks import CheckNetworks
 from artemis.api.service.checks.results import PASS
-from artemis.api.service.checks.targets import resolve_target
 from artemis.api.service.checks.text import reason_text
-from artemis.health.definitions import CheckDefinition
+from artemis.checks.definitions import CheckDefinition
 from artemis.model import Instance
 from jepsen_lite.waiting import until_async
 from tests.support.check_servers import OK, grpc_health_server, scripted_server

@@ -10,6 +10,7 @@ import pytest
 import trustme
 from msgspec.structs import replace
 
+from artemis.api.common.checks.targets import CheckTarget
 from artemis.api.jobs.checks import resumption
 from artemis.api.jobs.checks.closer import Closer
 from artemis.api.jobs.checks.messages import Assign, Configure, ProbeOnce, Release
@@ -18,7 +19,6 @@ from artemis.api.jobs.checks.resumption import FULL_HANDSHAKE_SECONDS, SessionCa
 from artemis.api.jobs.checks.schedule import ProbeSchedule
 from artemis.api.jobs.checks.worker import Worker
 from artemis.api.service.checks.results import PASS, ProbeResult, TlsCause
-from artemis.api.service.checks.targets import CheckTarget
 from jepsen_lite.cluster import free_ports
 from tests.support.check_servers import OK, grpc_health_server
 from tests.support.check_tls import authorities

@@ -4,9 +4,9 @@ from collections import Counter
 
 import pytest
 
+from artemis.api.common.checks.targets import CheckTarget
 from artemis.api.jobs.checks.messages import Assign
 from artemis.api.jobs.checks.schedule import ProbeSchedule
-from artemis.api.service.checks.targets import CheckTarget
 
 TARGET = CheckTarget(type="tcp", host="127.0.0.1", is_name=False, port=1, timeout_ms=2_000)
 

@@ -13,15 +13,15 @@ from hyperframe.frame import RstStreamFrame
 from hypothesis import given
 from hypothesis import strategies as st
 
+from artemis.api.common.checks.networks import CheckNetworks
+from artemis.api.common.checks.targets import CheckTarget
 from artemis.api.jobs.checks.connections import Connector, connect_tcp
 from artemis.api.jobs.checks.grpc import serving_status
 from artemis.api.jobs.checks.lag import LagMonitor
 from artemis.api.jobs.checks.prober import Prober
 from artemis.api.jobs.checks.resolver import Resolver
 from artemis.api.jobs.checks.stream import Stream
-from artemis.api.service.checks.networks import CheckNetworks
 from artemis.api.service.checks.results import PASS, ProbeResult, TlsCause
-from artemis.api.service.checks.targets import CheckTarget
 from tests.support.check_servers import (
     NOT_SERVING,
     OK,

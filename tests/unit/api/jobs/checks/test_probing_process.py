@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 import uvloop
 
+from artemis.api.common.checks.targets import CheckTarget
 from artemis.api.jobs import supervisor
 from artemis.api.jobs.checks import process as process_module
 from artemis.api.jobs.checks.closer import Closer
@@ -17,7 +18,6 @@ from artemis.api.jobs.checks.process import ProbingProcess
 from artemis.api.jobs.checks.schedule import ProbeSchedule
 from artemis.api.jobs.checks.worker import Worker
 from artemis.api.service.checks.results import PASS, ProbeResult
-from artemis.api.service.checks.targets import CheckTarget
 from artemis.errors import Unavailable
 from jepsen_lite.waiting import until_async
 from tests.support.check_servers import OK, scripted_server

@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
+from artemis.api.common.foreign.eureka import AMAZON_CLASS, DEFAULT_CLASS
 from artemis.api.jobs.imports import follower
-from artemis.api.service.native.eureka import AMAZON_CLASS, DEFAULT_CLASS
 from artemis.catalog.commands import Quota, SetQuota
 from artemis.changes import IMPORTED
 from artemis.part import StateLimits

@@ -1,4 +1,0 @@
-"""The subcommands of ``artemis``, one module for each topic. ``artemis.api.cli.tools`` lists them.
-
-Commands that need several modules have a package beside this one: ``apply``, ``convert`` and ``xds``.
-"""

@@ -1,0 +1,1 @@
+"""The rules for tokens, issuers and their keys that need no stored state."""

@@ -1,0 +1,41 @@
+"""Refusals of changes to tokens. The commands also apply them, on behalf of nodes that predate them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+
+from artemis.api.common.errors import NotFound, StateConflict
+from artemis.api.common.text import shown
+
+Claims = Sequence[tuple[str, str]]
+
+
+def name_in_use(token_id: str) -> StateConflict:
+    """The error for creating a token whose name is taken."""
+    return StateConflict(
+        f"token {token_id} exists; change it with artemis token update, or get a new secret with artemis token rotate."
+        " --force replaces it, which locks out its clients"
+    )
+
+
+def with_claims_set(claims: Claims, changes: Claims) -> tuple[tuple[str, str], ...]:
+    """``claims``, with ``changes`` in place of those that have the same names."""
+    kept = [claim for claim in claims if claim[0] not in dict(changes)]
+    return tuple(dict.fromkeys((*kept, *changes)))
+
+
+def require_claims_kept(token_id: str, before: Claims, after: Claims) -> None:
+    """Raise ``StateConflict`` if a token would require fewer values of some claim. A changed value is not a loss."""
+    fewer = Counter(name for name, _ in set(before)) - Counter(name for name, _ in set(after))
+    if dropped := [shown(f"{name}={value}") for name, value in before if name in fewer and (name, value) not in after]:
+        raise StateConflict(
+            f"token {token_id} would no longer require the claim {', '.join(dropped)}, so more JWTs would match it;"
+            " repeat the claims to keep, change one with --set-claim, or drop it with --force"
+        )
+
+
+def require_no_other_case(kind: str, missing: str, names: Iterable[str]) -> None:
+    """Raise ``NotFound`` if a deletion that found nothing was meant for a name that differs only in case."""
+    if similar := [name for name in names if name != missing and name.lower() == missing.lower()]:
+        raise NotFound(f"there is no {kind} {missing}, so no access was revoked. Did you mean {' or '.join(similar)}?")

@@ -1,0 +1,1 @@
+"""The files of ``artemis apply``, and its request and result."""

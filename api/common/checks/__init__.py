@@ -1,0 +1,1 @@
+"""Health checks as clients describe them, and the targets that they probe."""

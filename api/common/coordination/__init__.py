@@ -1,0 +1,1 @@
+"""The fixed limits of sessions, locks and keys."""

@@ -1,0 +1,1 @@
+"""Foreign registrations: the fields of Consul, Eureka and Java clients that an ``Instance`` cannot hold."""

@@ -1,0 +1,1 @@
+"""The types that describe writes of keys."""

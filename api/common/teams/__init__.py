@@ -1,0 +1,1 @@
+"""The rules for teams that need no stored state."""

@@ -1,0 +1,1 @@
+"""Assembles a node: its process, its workers, its routes and its metrics. Start with ``process.py``."""

@@ -1,0 +1,235 @@
+"""Parses the files of one ``artemis apply`` (a *set*), and remembers where each definition came from."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
+
+from msgspec import inspect
+
+from artemis.api.common.apply.definitions import CREDENTIAL_FIELDS, OBJECTS_MAX, SECTIONS, Definition, File, label_of
+from artemis.api.config.parse_limits import CHARACTERS_MAX, ParseBudget
+from artemis.api.programs.cli.apply import formats, locations
+from artemis.api.programs.cli.apply.formats import SUFFIXES, Document
+from artemis.api.programs.cli.apply.references import generated_variables
+from artemis.api.programs.cli.apply.scanning import stable_scan
+from artemis.api.programs.cli.apply.validation import INVALID, Validator, is_null
+from artemis.apply.ownership import ObjectRef
+from artemis.common.text_files import decode_text, env_file_warning, has_windows_line_end
+
+_PATH_PART = re.compile(r"\[(\d+)\]|([^.\[]+)")
+_HARMLESS_FILE = re.compile(r".*\.(md|rst|bak|orig|rej|swp|tmp)|[^.]*|(?!.*\.(toml|ya?ml|json)).*\.txt", re.I | re.S)
+"""Names of files that are clearly not definitions, and are therefore ignored without a warning."""
+
+
+class FileError(NamedTuple):
+    """An error, with as much of its place as is known."""
+
+    file: str
+    line: int | None
+    field: str
+    message: str
+
+    def __str__(self) -> str:
+        place = self.file if self.line is None else f"{self.file}:{self.line}"
+        return ": ".join(filter(None, (place, self.field, self.message)))
+
+
+class Source(NamedTuple):
+    """The place of a definition."""
+
+    file: str
+    document: Document
+    path: locations.Path
+    variables: Mapping[str, str] = {}
+    """Maps a field, such as ``checks[0].url``, to the environment variable from which it is read."""
+
+    def error(self, field: str, message: str) -> FileError:
+        """Return an error for a field such as ``checks[0].url``, or for the whole definition if ``field`` is empty."""
+        inner = [name or int(position) for position, name in _PATH_PART.findall(field)]
+        path = (*self.path, *inner)
+        line = self.document.line_of(path)
+        if len(inner) > 2 and inner[0] == "metadata":  # the name of the entry has dots
+            line = self.document.line_of((*self.path, "metadata", field.partition(".")[2]))
+        return FileError(self.file, line, _field_name(path), message)
+
+    @property
+    def place(self) -> str:
+        return f"{self.file}:{self.document.line_of(self.path)}"
+
+
+class FileSet:
+    """The content of the files and directories of one apply. It is valid only if there are no ``errors``."""
+
+    def __init__(self, paths: Sequence[Path], environment: Mapping[str, str]) -> None:
+        self.definitions: dict[str, list[Definition]] = {section: [] for section in SECTIONS}
+        self.sources: dict[str, Source] = {}
+        """The source of each definition, by its path in the request, such as ``instances[3]``."""
+        self.set_name: str | None = None
+        self.set_source: Source | None = None
+        scan = stable_scan(paths)
+        self.files = list(scan.contents)
+        self.ignored = [each for each in scan.ignored if not _HARMLESS_FILE.fullmatch(each.name)]
+        """Files that are not read, but may be meant as definitions."""
+        self.without_definitions = list(scan.empty_directories)
+        """Files and directories that define nothing, and so may have lost their content."""
+        self.blank: list[Path] = []
+        """Files with nothing but white space, as a failed export or download leaves them."""
+        self.errors = [FileError(str(path), None, "", message) for path, message in scan.errors.items()]
+        self.warnings: list[FileError] = []
+        self._environment = environment
+        self._budget = ParseBudget()
+        self._checked_variables = set[str]()
+        self._file_type = inspect.type_info(File)
+        self._first_sources: dict[ObjectRef, Source] = {}
+        for file, content in scan.contents.items():
+            first_error = len(self.errors)
+            self._parse(file, content.data)
+            self.errors[first_error:] = sorted(self.errors[first_error:], key=lambda error: error.line or 0)
+            if self._budget.is_exceeded:
+                break
+        # Like an alias, one variable may fill thousands of fields.
+        names = (name for source in self.sources.values() for name in source.variables.values())
+        if sum(len(environment.get(name, "")) for name in names) > CHARACTERS_MAX:
+            message = f"the values from variables must have at most {CHARACTERS_MAX} characters together"
+            self.errors.append(FileError("", None, "", message))
+        if len(self.sources) > OBJECTS_MAX:
+            message = f"a set may define {OBJECTS_MAX} objects, not {len(self.sources)}; split it into several sets"
+            self.errors.append(FileError("", None, "", message))
+
+    def variable_errors(self, *, allow_unset: bool) -> list[FileError]:
+        """Return an error for each field whose variable has no value, or one that a Windows line ending has spoiled."""
+        errors = []
+        for source in self.sources.values():
+            for field, name in source.variables.items():
+                value = self._environment.get(name)
+                if not value and not allow_unset:
+                    state = "not set" if value is None else "empty"
+                    errors.append(
+                        source.error(field, f"the variable {name} is {state}; --force keeps the stored value")
+                    )
+                elif value and has_windows_line_end(value):
+                    errors.append(
+                        source.error(field, f"the variable {name} ends with a carriage return; --force stores it")
+                    )
+        return errors
+
+    def locate(self, path: str, message: str) -> FileError:
+        """Map an error that the cluster has reported for a path in the request to its file and line."""
+        from artemis.client.error_messages import without_check_host
+
+        element, _, field = path.partition(".")
+        source = self.sources.get(element)
+        if source is None:
+            return FileError("", None, "", message)
+        if field in source.variables and field.endswith("].url"):
+            with contextlib.suppress(ValueError):  # the cluster quotes no part of a malformed URL
+                if host := urlsplit(self._environment.get(source.variables[field], "")).hostname:
+                    message = without_check_host(message, host)
+        return source.error(field, message)
+
+    def _parse(self, file: Path, data: bytes) -> None:
+        try:
+            text = decode_text(data)
+        except ValueError as exc:
+            self.errors.append(FileError(str(file), None, "", str(exc)))
+            return
+        if not text.strip():
+            self.blank.append(file)
+        documents, flaws = formats.parse(text, SUFFIXES[file.suffix.lower()], self._budget)
+        self.errors += [FileError(str(file), flaw.line, _field_name(flaw.path), flaw.message) for flaw in flaws]
+        documents = list(map(_without_extensions, documents))
+        defined_before = len(self.sources)
+        for document in documents:
+            if not is_null(document.value):  # such as after a final ---
+                self._add(str(file), document)
+        # One file may exist only to name the set.
+        only_names_set = any(
+            isinstance(each.value, dict) and set(each.value) - {"$schema"} == {"set"} for each in documents
+        )
+        is_first_name = self.set_source is not None and self.set_source.file == str(file)
+        if len(self.sources) == defined_before and not (only_names_set and is_first_name):
+            self.without_definitions.append(file)
+
+    def _add(self, file: str, document: Document) -> None:
+        assert isinstance(self._file_type, inspect.StructType)
+        validator = Validator(self._environment)
+        fields = validator.fields(document.value, self._file_type, ()) or {}
+        if not validator.errors and (renamed := self._renamed_variables(fields, validator.variables)):
+            for path, variable in renamed.items():
+                message = f"{variable} is set, and takes the place of {validator.variables[path]}"
+                self.warnings.append(FileError(file, document.line_of(path), _field_name(path), message))
+            validator = Validator(self._environment, renamed)
+            fields = validator.fields(document.value, self._file_type, ()) or {}
+        for path, variable in validator.variables.items():
+            if variable not in self._checked_variables:
+                self._checked_variables.add(variable)
+                if warning := env_file_warning(variable, self._environment.get(variable, "")):
+                    self.warnings.append(FileError(file, document.line_of(path), _field_name(path), warning))
+        for path, message in validator.errors:
+            self.errors.append(FileError(file, document.line_of(path), _field_name(path), message))
+        if isinstance(name := fields.get("set"), str):
+            self._name_set(name, Source(file, document, ("set",)))
+        variables = _by_definition(validator.variables)
+        for section in SECTIONS:
+            elements = fields.get(section)
+            for position, definition in enumerate(elements if isinstance(elements, list) else ()):
+                if definition is not INVALID:
+                    source = Source(file, document, (section, position), variables.get((section, position), {}))
+                    self._define(section, definition, source)
+
+    def _renamed_variables(
+        self, sections: Mapping[str, Any], variables: Mapping[locations.Path, str]
+    ) -> dict[locations.Path, str]:
+        """Return the fields that are read from another environment variable than they name, with that variable.
+
+        The cluster generates a variable name for each exported secret. If that variable is set, it takes precedence.
+        """
+        generated = {
+            place: generated_variables(sections[str(place[0])][place[1]], names, self._environment)
+            for place, names in _by_definition(variables).items()
+        }
+        return {path: name for path in variables if (name := generated[path[:2]].get(_field_name(path[2:])))}
+
+    def _name_set(self, name: str, source: Source) -> None:
+        if self.set_source is None:
+            self.set_name, self.set_source = name, source
+        elif name != self.set_name:
+            message = f"is {name!r} here, but {self.set_name!r} in {self.set_source.place}; apply each set by itself"
+            self.errors.append(source.error("", message))
+
+    def _define(self, section: str, definition: Definition, source: Source) -> None:
+        field = CREDENTIAL_FIELDS.get(type(definition))
+        if field and getattr(definition, field) is not None and field not in source.variables:
+            self.errors.append(source.error(field, "must not be in the file; name a variable, as in {env: NAME}"))
+        else:
+            self.errors += [source.error(error.field, error.rule) for error in definition.errors()]
+        ref = definition.ref()
+        first = self._first_sources.setdefault(ref, source)
+        if first is not source:
+            self.errors.append(source.error("", f"{label_of(ref)} is defined twice, also in {first.place}"))
+        self.sources[f"{section}[{len(self.definitions[section])}]"] = source
+        self.definitions[section].append(definition)
+
+
+def _without_extensions(document: Document) -> Document:
+    """Drop the top-level fields that begin with ``x-``. YAML files keep their anchors there."""
+    if not isinstance(document.value, dict):
+        return document
+    return document._replace(value={name: each for name, each in document.value.items() if not name.startswith("x-")})
+
+
+def _by_definition(variables: Mapping[locations.Path, str]) -> dict[locations.Path, dict[str, str]]:
+    """Group the variables of a document by section and position."""
+    grouped: dict[locations.Path, dict[str, str]] = {}
+    for path, variable in variables.items():
+        grouped.setdefault(path[:2], {})[_field_name(path[2:])] = variable
+    return grouped
+
+
+def _field_name(path: locations.Path) -> str:
+    return "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in path).removeprefix(".")

@@ -1,0 +1,64 @@
+"""The names of the variables in an export.
+
+The cluster generates a name for each value that came from a variable. ``export`` writes the original name instead
+where that is unambiguous. ``apply`` accepts the generated name too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from artemis.api.common.apply.definitions import Definition, Key, PermanentInstance
+from artemis.api.common.apply.references import key_reference, url_reference
+from artemis.checks.definitions import INSTANCE_CHECKS_MAX
+
+Row = dict[str, Any]
+
+
+def restore_originals(sections: Mapping[str, list[Row]], hidden: Sequence[Row], *, with_values: bool) -> None:
+    """Replace the generated references in an export by the original ones, or by their values."""
+    by_reference: dict[str, list[Row]] = {}
+    values: dict[str, set[str]] = {}
+    for each in hidden:
+        by_reference.setdefault(each["reference"], []).append(each)
+        values.setdefault(each["variable"], set()).add(each["value"])
+
+    places = [(key, "value") for key in sections.get("keys", ())]
+    places += [(check, "url") for instance in sections.get("instances", ()) for check in instance.get("checks", ())]
+    for row, field in places:
+        reference = row.get(field)
+        if not isinstance(reference, dict) or not by_reference.get(reference["env"]):
+            continue
+        # Very long keys may share a generated name. ``hidden`` and ``places`` have the same order, so take the first.
+        original = by_reference[reference["env"]].pop(0)
+        variable = original["variable"]
+        if with_values:
+            del row[field]
+            row[original["field"]] = original["value"]
+        elif variable and len(values[variable]) == 1:  # one variable cannot stand for different values
+            row[field] = {"env": variable}
+
+
+def generated_variables(
+    definition: Definition, variables: Mapping[str, str], environment: Mapping[str, str]
+) -> dict[str, str]:
+    """Return the fields to read from their generated environment variable, each with that variable's name.
+
+    A generated variable is used if it is set, and the definition does not already refer to it.
+
+    ``variables`` maps the fields of ``definition`` to the variables that the file names.
+    """
+    names: dict[str, str] = {}
+    if isinstance(definition, Key):
+        names["value"] = key_reference(definition.key).env
+    elif isinstance(definition, PermanentInstance):
+        for position in range(INSTANCE_CHECKS_MAX):
+            names[f"checks[{position}].url"] = url_reference(definition, position + 1).env
+    found = {field: name for field, name in names.items() if environment.get(name) and name not in variables.values()}
+    # Generated names depend on a check's position. If a field in ``found`` has no variable, or has the generated name
+    # of another field, checks were removed or moved after the export. Use no generated name then, because one check
+    # could get the URL of another.
+    if all(field in variables and variables[field] not in names.values() for field in found):
+        return found
+    return {}

@@ -1,0 +1,38 @@
+"""Entry points of ``artemis-node`` and ``artemis``: what must happen before their modules are imported."""
+
+import io
+import signal
+import sys
+
+from artemis.api.programs.cli.extras import CannotRun, is_unix, require_extra
+
+
+def main() -> int:
+    """Run ``artemis-node``, and defer SIGHUP until the event loop can handle it."""
+    if is_unix() and not sys.stderr.isatty():  # in a terminal, SIGHUP is meant to stop the node
+        # Blocked, the signal stays pending until the event loop installs its handler. When that handler is removed
+        # at shutdown, the signal is ignored again.
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    _exit_without("server", "artemis-node")
+    from artemis.api.programs.cli import node
+
+    return node.main()
+
+
+def run_tools() -> int:
+    """Run ``artemis``."""
+    _exit_without("cli", "artemis")
+    if not is_unix() and isinstance(sys.stdout, io.TextIOWrapper):
+        # Windows encodes redirected output in a legacy code page, which lacks most characters that names may have.
+        sys.stdout.reconfigure(encoding="utf-8", errors=sys.stdout.errors)
+    from artemis.api.programs.cli import tools
+
+    return tools.main()
+
+
+def _exit_without(extra: str, program: str) -> None:
+    try:
+        require_extra(extra, program)
+    except CannotRun as exc:
+        raise SystemExit(str(exc)) from None

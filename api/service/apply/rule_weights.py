@@ -1,0 +1,84 @@
+"""Decides whether a stored route rule matches its definition, and computes its weights if it does not.
+
+A definition gives each group one weight. A stored rule splits that weight among the group's zones, in proportion to
+their instance counts, which change all the time. So a rule matches if each group has the right total share.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping
+
+from msgspec.structs import replace
+
+from artemis.api.common.apply.definitions import Group, Rule
+from artemis.api.service.apply.describing import describe_rule, released_weights
+from artemis.api.service.traffic.rule_plans import GroupWeight, Planner, Weights, nonzero
+from artemis.model import canonical
+from artemis.traffic.model import GroupKey, RouteRule
+from artemis.traffic.routes import is_active
+from artemis.traffic.weights import CANARY
+
+
+def wanted_weights(rule: Rule) -> list[GroupWeight]:
+    """The weights of a definition, as a request to set them would have them."""
+    return [GroupWeight(each.group_id, each.weight, each.zone_id) for each in rule.groups]
+
+
+def new_weights(rule: Rule, stored: RouteRule | None, planner: Planner) -> Weights | None:
+    """The weights to store, or None if the rule matches. ``planner`` has the instances that exist after the apply."""
+    sizes = planner.registered
+    # Keep the zones of the stored rule, but zero their weights, so that a group missing from the definition gets none.
+    planner.current = dict.fromkeys(planner.current, 0)
+    weights = planner.for_groups(wanted_weights(rule))
+    if stored is None or not is_active(stored.status):
+        return weights
+    current = released_weights(stored)
+    if nonzero(weights) == nonzero(current):
+        return None
+    if not _covers_zones(rule, current, sizes):
+        return weights
+    return None if rule.groups == describe_rule(stored).groups or _has_shares(rule, current) else weights
+
+
+def without_rolled_back(rule: Rule, rolled_back: Container[str]) -> tuple[Rule, list[str]]:
+    """The definition with a weight of 0 for groups that were rolled back, and the names of those that lose a weight.
+
+    A rollback drains only the zones that the group had at the time, so a weight would send requests to its instances in
+    any other zone.
+    """
+    losing = [group for group in rule.groups if group.weight and canonical(group.group_id).strip() in rolled_back]
+    if not losing:
+        return rule, []
+    groups = [replace(group, weight=0) if group in losing else group for group in rule.groups]
+    return replace(rule, groups=groups), list(dict.fromkeys(group.group_id for group in losing))
+
+
+def _includes(group: Group, key: GroupKey) -> bool:
+    in_zone = group.zone_id is None or canonical(group.zone_id) == key.zone_id
+    return in_zone and canonical(group.group_id) == key.name
+
+
+def _covers_zones(rule: Rule, current: Weights, sizes: Mapping[GroupKey, int]) -> bool:
+    """Whether each group with a weight gets requests in all of its zones.
+
+    The canary rule also applies to zones for which it stores no weight.
+    """
+    unlinked_weight = 1 if canonical(rule.name) == CANARY else 0
+    everywhere = {canonical(group.group_id) for group in rule.groups if group.weight and group.zone_id is None}
+    return all(current.get(key, unlinked_weight) for key in sizes if key.name in everywhere)
+
+
+def _has_shares(rule: Rule, current: Weights) -> bool:
+    """Whether the stored weights are in the proportions of the definition."""
+    total, wanted_total = sum(current.values()), sum(group.weight for group in rule.groups)
+    covered = 0
+    for group in rule.groups:
+        zones = [weight for key, weight in current.items() if weight and _includes(group, key)]
+        if bool(zones) != bool(group.weight):
+            return False
+        # Weights that were divided among zones have been scaled up to thousands, and then rounded.
+        tolerance = 1 if total >= 1_000 and len(nonzero(current)) > len(rule.groups) else 1e-6
+        if abs(sum(zones) - total * group.weight / wanted_total) > tolerance:
+            return False
+        covered += sum(zones)
+    return covered == total

@@ -1,0 +1,1 @@
+"""The table of outages in the database of the history."""

@@ -1,1 +1,0 @@
-"""Native registrations: the fields of Consul and Eureka clients that an ``Instance`` cannot hold."""

@@ -1,0 +1,1 @@
+"""Data structures and rules for text that depend on no part of the state machine."""

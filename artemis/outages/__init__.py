@@ -1,0 +1,1 @@
+"""The services that no instance serves: losses, interruptions, and their dismissals."""
