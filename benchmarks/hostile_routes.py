@@ -213,9 +213,7 @@ EXAMPLES: dict[str, Example] = {
     "POST /ui/*": Example(is_refused=True),
     "* /": Example(is_refused=True),
     "* /ui": Example(is_refused=True),
-    "POST /api/mirror/write": Example(
-        {"changes": [{"service_id": "$", "instance_id": "#", "lease_ttl_ms": 60_000}]}
-    ),
+    "POST /api/mirror/write": Example({"changes": [{"service_id": "$", "instance_id": "#", "lease_ttl_ms": 60_000}]}),
     "POST /api/apply": Example(
         {"set": "hostile", "objects": {"instances": [{"service_id": "$", "instance_id": "#", "url": "tcp://h:1"}]}}
     ),
