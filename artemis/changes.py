@@ -23,10 +23,10 @@ from artemis.errors import DataDamaged
 from artemis.model import (
     Cause,
     ChangeType,
+    ForeignRegistration,
     Instance,
     InstanceHealth,
     InstanceKey,
-    NativeRegistration,
     Record,
     Source,
     decode_instance,
@@ -68,7 +68,7 @@ class InstanceChange(msgspec.Struct, frozen=True, gc=False):
     """Watches do not get this change: the instance is hidden before and after it, or only its checks changed."""
     at_ms: int = 0
     """Wall clock of the log entry, in milliseconds since 1970. 0 before log format 4."""
-    native: NativeRegistration | None = None
+    foreign: ForeignRegistration | None = None
     """The instance's registration in the format of the protocol that received it, such as Consul or Eureka."""
     health: InstanceHealth | None = None
     """The verdicts after the change, or before a removal. None if no check is involved."""
@@ -149,8 +149,8 @@ def _size_of(change: Change) -> int:
     if not isinstance(change, InstanceChange):
         return len(encoded_wire_instance(change)) + CHANGE_OVERHEAD_BYTES
     size = len(change.encoded) + CHANGE_OVERHEAD_BYTES + actor_size(change.actor)
-    if change.native is not None:
-        size += change.native.size
+    if change.foreign is not None:
+        size += change.foreign.size
     if change.health is not None:
         for check in change.health.checks:
             size += CHANGE_OVERHEAD_BYTES + len(check.name or "") + len(check.note)
@@ -174,7 +174,7 @@ class ChangeRing(Ring[Change]):
 
         Inlines ``add``, because this runs for every registration.
         """
-        if isinstance(change, InstanceChange) and change.native is None and change.health is None:
+        if isinstance(change, InstanceChange) and change.foreign is None and change.health is None:
             size = len(change.encoded) + CHANGE_OVERHEAD_BYTES + actor_size(change.actor)
         else:
             size = _size_of(change)
@@ -197,9 +197,9 @@ class _Row(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     address: str | None = None
     hidden: bool = False
     at_ms: int = 0
-    native: NativeRegistration | None = None
+    foreign: ForeignRegistration | None = None
     health: InstanceHealth | None = None
-    """Since format 6, like ``native``. The two fields are left out if they and ``actor`` are all None."""
+    """Since format 6, like ``foreign``. The two fields are left out if they and ``actor`` are all None."""
     actor: Actor | None = None
     """Since format 9. Left out if it is None."""
     crash: str | None = None
@@ -263,7 +263,7 @@ class ChangeHistory(Part):
         cause: Cause | None,
         hidden: bool,
         state: State,
-        native: NativeRegistration | None = None,
+        foreign: ForeignRegistration | None = None,
         health: InstanceHealth | None = None,
     ) -> int:
         """Publish an ``InstanceChange`` and return its revision. Call this before changing the index."""
@@ -271,7 +271,20 @@ class ChangeHistory(Part):
         because = cause if state.log_format >= formats.CHANGE_DETAILS else None
         clock_ms, address, at_ms, actor, crash = state.clock_ms, state.address, state.at_ms, state.actor, state.crash
         change = InstanceChange(
-            revision, kind, key, encoded, clock_ms, because, address, hidden, at_ms, native, health, "own", actor, crash
+            revision,
+            kind,
+            key,
+            encoded,
+            clock_ms,
+            because,
+            address,
+            hidden,
+            at_ms,
+            foreign,
+            health,
+            "own",
+            actor,
+            crash,
         )
         self.ring.append(change)
         if state.observer is not None:
@@ -289,7 +302,7 @@ class ChangeHistory(Part):
     ) -> int:
         """Publish the ``InstanceChange`` of an imported or failover record, and return its revision."""
         state.revision += 1
-        details = cause, state.address, hidden, state.at_ms, record.native, health, record.source, state.actor
+        details = cause, state.address, hidden, state.at_ms, record.foreign, health, record.source, state.actor
         change = InstanceChange(state.revision, kind, record.key, record.encoded, state.clock_ms, *details)
         self.rings[record.source].append(change)
         if state.observer is not None:
@@ -355,15 +368,15 @@ def _rows(changes: deque[Change], log_format: int) -> Iterator[object]:
 
 
 def _optional_fields(change: Change) -> tuple[object, ...]:
-    """The fields of ``_Row`` from ``native`` on, without the last ones that are not set."""
+    """The fields of ``_Row`` from ``foreign`` on, without the last ones that are not set."""
     if not isinstance(change, InstanceChange):
         return ()
     health = None if change.health is None else change.health.stored()
     if change.crash is not None:
-        return change.native, health, change.actor, change.crash
+        return change.foreign, health, change.actor, change.crash
     if change.actor is not None:
-        return change.native, health, change.actor
-    return () if change.native is None and health is None else (change.native, health)
+        return change.foreign, health, change.actor
+    return () if change.foreign is None and health is None else (change.foreign, health)
 
 
 def _change_of(row: _Row, source: Source) -> Change:
@@ -371,5 +384,5 @@ def _change_of(row: _Row, source: Source) -> Change:
     key = decode_instance(encoded).key
     if row.type == "reload":
         return RoutesChange(row.revision, key.service_id, row.clock_ms, row.address, row.at_ms, source)
-    details = row.because, row.address, row.hidden, row.at_ms, row.native, row.health, source, row.actor, row.crash
+    details = row.because, row.address, row.hidden, row.at_ms, row.foreign, row.health, source, row.actor, row.crash
     return InstanceChange(row.revision, row.type, key, encoded, row.clock_ms, *details)

@@ -40,7 +40,7 @@ HIDDEN_IN_SNAPSHOT: Final = 5
 BATCHED_PULL_OUT_EXPIRY: Final = 5
 """One entry ends a limited number of expired pull-outs."""
 
-# Format 6, written by version 0.3.0, adds health checks, permanent instances, native registrations, imports,
+# Format 6, written by version 0.3.0, adds health checks, permanent instances, foreign registrations, imports,
 # failover, and the cluster id.
 
 QUOTA_OF_RESULT: Final = 6
@@ -70,7 +70,7 @@ NAMED_SECTIONS: Final = 6
 TARGET_ALIASES: Final = 7
 """In a pull-out, an empty region is equivalent to the members' region, and an instance id also covers its worker
 processes (``worker_ids``)."""
-SEPARATE_NATIVE_QUOTA: Final = 7
+SEPARATE_FOREIGN_QUOTA: Final = 7
 """The per-instance quota applies separately to an instance and to its Consul or Eureka registration, not to their
 sum."""
 REGISTRATION_DELAYS_REMOVAL: Final = 7
@@ -153,7 +153,7 @@ INTERRUPTIONS: Final = 12
 BACKUP_MEMBERS: Final = 13
 """A backup names the members of its cluster (``backup``)."""
 KEY_GRANTS: Final = 13
-"""The state records the revision at which each token last gained key prefixes (``Auth.key_grants``)."""
+"""The state records the revision at which each token last gained key prefixes (``Access.key_grants``)."""
 MINIMUM_OF_ADDRESSES: Final = 13
 """The minimum of a pull-out counts distinct addresses with a weight and a share, not instances
 (``management.minimum``)."""
@@ -163,7 +163,7 @@ ACCESS_IN_SETS: Final = 13
 """A set of ``artemis apply`` may own tokens and issuers, and a transaction may change issuers (``ownership``)."""
 HOST_COVERS_ADDRESS: Final = 13
 """The checks and the maintenance mode of a declared host also apply to the instances on the node that is named after
-its address (``Nodes.effective``)."""
+its address (``ConsulNodes.effective``)."""
 OUTAGES: Final = 13
 """Any outage can be dismissed (``dismissals``), but not by the report of a crash. A failover suspends a loss or an
 interruption for as long as it lasts, and no longer prevents or ends an interruption. An instance that

@@ -119,7 +119,7 @@ class Member(Fields, frozen=True, kw_only=True, array_like=True, gc=False, forbi
     zone_id: str
 
 
-class NativeRegistration(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+class ForeignRegistration(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """A registration in the terms of the protocol that received it. Only that protocol interprets ``data``."""
 
     protocol: str
@@ -134,7 +134,7 @@ class NativeRegistration(msgspec.Struct, frozen=True, array_like=True, gc=False,
 
     def __repr__(self) -> str:
         """Leaves out the data, which may contain the secrets of a check."""
-        return f"NativeRegistration({self.protocol!r}, {len(self.data)} bytes)"
+        return f"ForeignRegistration({self.protocol!r}, {len(self.data)} bytes)"
 
 
 class CheckStatus(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -203,13 +203,13 @@ class Record(msgspec.Struct, gc=False):
     lease_id: int
     """Also the lease epoch. Every registration gets a new one, so a renewal of an older registration fails."""
     revision: int
-    """Cluster revision of the registration, or of the last edit of its checks or native registration."""
+    """Cluster revision of the registration, or of the last edit of its checks or foreign registration."""
     ttl_ms: int
     granted_ms: int
     """Time of the registration. Only for display."""
     deadline_ms: int
     """Time at which the lease expires unless renewed."""
-    native: NativeRegistration | None = None
+    foreign: ForeignRegistration | None = None
     health: InstanceHealth | None = None
     """None if the instance has no checks and no node verdict. A verdict change replaces the whole record, so frozen
     views are unaffected."""
@@ -241,12 +241,12 @@ class Record(msgspec.Struct, gc=False):
     @property
     def drained(self) -> bool:
         """Whether the instance's own registration takes it out of traffic."""
-        return self.native is not None and self.native.drained
+        return self.foreign is not None and self.foreign.drained
 
     @property
     def size(self) -> int:
         """Size as it counts towards the quota."""
-        return len(self.encoded) if self.native is None else len(self.encoded) + self.native.size
+        return len(self.encoded) if self.foreign is None else len(self.encoded) + self.foreign.size
 
     # Read for every registration and removal. With attrgetter, that needs no Python call.
     service_id: ClassVar[str] = property(attrgetter("place.service_id"))  # type: ignore[assignment]
@@ -275,14 +275,13 @@ class FailoverRecord(Record, gc=False):
     source = "failover"
 
 
-def is_available(instance: Instance, *, pulled_out: bool = False, silent: bool = False) -> bool:
-    """Whether an instance *serves* or, if ``silent`` is passed, is *available*. Every view and count decides it here.
+def is_serving(instance: Instance, *, pulled_out: bool = False) -> bool:
+    """Whether an instance *serves*: its status is ``up``, in any case, or missing, and it is not out of traffic.
 
-    Its status must be ``up``, in any case, or missing. ``pulled_out``: an operator has taken it out of traffic.
-    ``silent``: its lease is overdue and only protection keeps it. Only reports for operators pass ``silent``. Lookups
-    do not, because protection exists to keep such instances in use.
+    A held instance serves, because protection exists to keep it in use. The counts of *available* instances, on which
+    operators act, leave it out.
     """
-    return not pulled_out and not silent and canonical(instance.status) in ("", "up")
+    return not pulled_out and canonical(instance.status) in ("", "up")
 
 
 def canonical(identifier: str | None) -> str:

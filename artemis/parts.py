@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from artemis.access.issuers import Issuers
-from artemis.access.tokens import Auth
+from artemis.access.tokens import Access
 from artemis.apply.ownership import Ownership
 from artemis.catalog.part import Catalog
 from artemis.catalog.tombstones import Tombstones
 from artemis.changes import ChangeHistory
-from artemis.checks.part import Health
+from artemis.checks.part import HealthChecks
 from artemis.cluster.members import Members
-from artemis.consul.part import Nodes
+from artemis.consul.part import ConsulNodes
 from artemis.coordination.locks import Locks
 from artemis.coordination.primaries import Primaries
 from artemis.coordination.sessions import Sessions
@@ -26,13 +26,13 @@ from artemis.part import Part
 from artemis.regions.failover import Failover
 from artemis.regions.imports import Imports
 from artemis.teams.part import Teams
-from artemis.traffic.part import Management
+from artemis.traffic.part import Traffic
 from artemis.traffic.sweep import Sweep
 
 PARTS: tuple[type[Part], ...] = (
-    Management,
+    Traffic,
     Tombstones,
-    Auth,
+    Access,
     Sweep,
     Overload,
     Leases,
@@ -40,8 +40,8 @@ PARTS: tuple[type[Part], ...] = (
     ChangeHistory,
     Deduplication,
     Members,
-    Health,
-    Nodes,  # before Failover and Primaries, which depend on the health of Consul nodes
+    HealthChecks,
+    ConsulNodes,  # before Failover and Primaries, which depend on the health of Consul nodes
     Imports,
     Failover,
     Sessions,

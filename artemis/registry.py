@@ -94,13 +94,13 @@ class Registry(RegistryState):
 
     def observe(self) -> list[object]:
         """Return a new list to which ``apply`` adds what it changes. The caller must keep emptying it."""
-        self.observer = observations = Observations(self._copies, self.management)
+        self.observer = observations = Observations(self._copies, self.traffic)
         noted = observations.noted
-        self.management.log.on_written = lambda number, row: noted.append(OperationObservation(number, row))
+        self.traffic.log.on_written = lambda number, row: noted.append(OperationObservation(number, row))
         return noted
 
     def stop_observing(self) -> None:
-        self.observer = self.management.log.on_written = None
+        self.observer = self.traffic.log.on_written = None
 
     def _apply_proposal(self, proposal: Proposal) -> Outcome | None:
         deduplication = self._deduplication

@@ -16,18 +16,18 @@ from itertools import islice
 from types import MappingProxyType
 
 from artemis.access.issuers import Issuers
-from artemis.access.tokens import Auth, Tokens
+from artemis.access.tokens import Access, Tokens
 from artemis.catalog.commands import Quota
 from artemis.catalog.copies import is_held_copy
 from artemis.catalog.part import Catalog
 from artemis.catalog.services import ServiceView
 from artemis.catalog.tombstones import Tombstones
 from artemis.changes import LOCAL, Change, ChangeHistory, Compacted, Sources
-from artemis.checks.part import Health
+from artemis.checks.part import HealthChecks
 from artemis.checks.table import Check
 from artemis.cluster.members import Members
 from artemis.consul.migration import NODES_SERVICE, is_node_change
-from artemis.consul.part import Nodes
+from artemis.consul.part import ConsulNodes
 from artemis.coordination.locks import Locks
 from artemis.coordination.primaries import Primaries
 from artemis.coordination.sessions import Sessions
@@ -48,7 +48,7 @@ from artemis.regions.failover import Failover
 from artemis.regions.imports import Imports
 from artemis.teams.part import Teams
 from artemis.traffic.model import Target
-from artemis.traffic.part import Management
+from artemis.traffic.part import Traffic
 from artemis.traffic.sweep import Sweep, candidates
 
 
@@ -57,11 +57,11 @@ class RegistryState(State):
 
     def __init__(self, limits: StateLimits) -> None:
         super().__init__(limits, PARTS)
-        self.auth = self.part(Auth)
+        self.access = self.part(Access)
         self.issuers = self.part(Issuers)
-        self.management = self.part(Management)
-        self.health = self.part(Health)
-        self.nodes = self.part(Nodes)
+        self.traffic = self.part(Traffic)
+        self.checks = self.part(HealthChecks)
+        self.consul_nodes = self.part(ConsulNodes)
         self.sweep = self.part(Sweep)
         self.tombstones = self.part(Tombstones)
         self.imports = self.part(Imports)
@@ -143,7 +143,7 @@ class RegistryState(State):
 
     def whole_service(self, service_id: str) -> ServiceView | None:
         """The service with this id in any case, even if all its instances are hidden."""
-        copies, leases, checks = self._copies, self._leases.table.held, self.health.census.held_records
+        copies, leases, checks = self._copies, self._leases.table.held, self.checks.census.held_records
         view = copies.service(service_id) if copies.indexes else self._index.service(service_id)
         if view is None or not (
             leases.until_ms_by_id or checks.until_ms_by_id or copies.stale_regions or copies.held_counts
@@ -159,7 +159,7 @@ class RegistryState(State):
     @property
     def has_holds(self) -> bool:
         """Whether any view may have something in ``held``."""
-        copies, leases, checks = self._copies, self._leases.table.held, self.health.census.held_records
+        copies, leases, checks = self._copies, self._leases.table.held, self.checks.census.held_records
         return bool(leases.until_ms_by_id or checks.until_ms_by_id or copies.stale_regions or copies.held_counts)
 
     def services_with_holds(self, region: str | None = None) -> set[str]:
@@ -170,7 +170,7 @@ class RegistryState(State):
         copies = self._copies
         if region is not None:
             return set(self.service_ids(region) if region in copies.stale_regions else copies.held_counts)
-        found = {*self._leases.table.held.services, *self.health.census.held_records.services}
+        found = {*self._leases.table.held.services, *self.checks.census.held_records.services}
         return found.union(copies.failover_counts) if copies.stale_regions or copies.held_counts else found
 
     def own_count(self, view: ServiceView) -> int:
@@ -184,14 +184,14 @@ class RegistryState(State):
         """
         if len(view):
             return False
-        routing, service_id = self.management.routing, canonical(view.service_id)
+        routing, service_id = self.traffic.routing, canonical(view.service_id)
         has_rule = any(not rule.deleted for rule in routing.rules.of_service(service_id))
         return not has_rule and not routing.logical.of_service(service_id)
 
     @property
     def remnant_count(self) -> int:
         """Number of the services in ``service_count`` that ``is_remnant`` accepts."""
-        views = map(self._index.service, self.management.routing.services())
+        views = map(self._index.service, self.traffic.routing.services())
         return sum(view is not None and self.is_remnant(view) for view in views)
 
     def service_ids(self, region: str | None = None) -> list[str]:
@@ -203,7 +203,7 @@ class RegistryState(State):
             index = self._copies.indexes.get(region)
             return [] if index is None else index.ids()
         ids = self._index.ids()
-        return [each for each in ids if each != NODES_SERVICE] if self.nodes.has_instances else ids
+        return [each for each in ids if each != NODES_SERVICE] if self.consul_nodes.has_instances else ids
 
     def services(self, region: str | None = None) -> Iterable[ServiceView]:
         """Frozen views of all services with listed instances, in order of first registration.
@@ -214,8 +214,8 @@ class RegistryState(State):
         if index is None:
             return ()
         views, stale = index.freeze(), self._copies.stale_regions
-        held = self._leases.table.held.until_ms_by_id | self.health.census.held_records.until_ms_by_id
-        if index.hidden_count or self.management.routing.size_bytes:
+        held = self._leases.table.held.until_ms_by_id | self.checks.census.held_records.until_ms_by_id
+        if index.hidden_count or self.traffic.routing.size_bytes:
             views = [view for view in views if view.listed]
         any_stale = region in stale if region is not None else stale and self._copies.failover_count
         if held or any_stale or self._copies.held_counts:
@@ -225,7 +225,9 @@ class RegistryState(State):
     def frozen_services(self) -> list[ServiceView]:
         """Frozen views of all services, including those without listed instances. ``held`` is not filled in."""
         views = self._index.freeze()
-        return [view for view in views if view.service_id != NODES_SERVICE] if self.nodes.has_instances else views
+        return (
+            [view for view in views if view.service_id != NODES_SERVICE] if self.consul_nodes.has_instances else views
+        )
 
     def stored_services(self) -> list[ServiceView]:
         """As ``frozen_services``, with every record that ``digest`` covers, including Consul's nodes in format 6."""
@@ -243,7 +245,9 @@ class RegistryState(State):
     def candidates(self, target: Target) -> Sequence[Record]:
         """The records of a canonical target, and possibly others. The caller decodes and filters them."""
         found = candidates(target, self._catalog)
-        return [each for each in found if each.service_id != NODES_SERVICE] if self.nodes.has_instances else found
+        return (
+            [each for each in found if each.service_id != NODES_SERVICE] if self.consul_nodes.has_instances else found
+        )
 
     def at_machine(self, ip: str, most: int) -> list[InstanceKey]:
         """The keys of at most ``most`` instances at a canonical IP address."""
@@ -257,7 +261,7 @@ class RegistryState(State):
         if check.node_name is None:
             record = self.find(check.key)
             return None if record is None else record.instance
-        entry = self.nodes.get(check.node_name)
+        entry = self.consul_nodes.get(check.node_name)
         if entry is None:
             return None
         node = entry.agent or entry.listed
@@ -289,7 +293,7 @@ class RegistryState(State):
 
     def held_lease_ids(self) -> list[int]:
         """The lease ids of the own instances that have a held lease or a held check. An id may appear twice."""
-        return [*self._leases.table.held.until_ms_by_id, *self.health.census.held_records.until_ms_by_id]
+        return [*self._leases.table.held.until_ms_by_id, *self.checks.census.held_records.until_ms_by_id]
 
     def with_lease_id(self, lease_id: int) -> Record | None:
         """The own instance with this lease id."""
@@ -311,13 +315,13 @@ class RegistryState(State):
     @property
     def protected_scope(self) -> ProtectedScope | None:
         """The widest scope in which protection holds leases or checks: ``registry``, ``services`` or None."""
-        scopes = (self._leases.protection.scope, self.health.protection.scope)
+        scopes = (self._leases.protection.scope, self.checks.protection.scope)
         if "registry" in scopes:
             return "registry"
         if "services" in scopes:
             return "services"
         # With no protected scope, any hold is due to an overloaded member, which may affect any service.
-        return "registry" if self.held(None) or self.health.census.held.count(None) else None
+        return "registry" if self.held(None) or self.checks.census.held.count(None) else None
 
     @property
     def overloaded(self) -> list[Reporter]:
@@ -326,7 +330,7 @@ class RegistryState(State):
             return self.overload.reporters(self, None)
         # An overload can also trigger protection against mass eviction, which may outlast the overload's own holds. So
         # include the members whose holds were active when protection began.
-        starts_ms = self._leases.protection.starts_ms() + self.health.protection.starts_ms()
+        starts_ms = self._leases.protection.starts_ms() + self.checks.protection.starts_ms()
         return self.overload.reporters(self, min([self.expiry_clock_ms, *starts_ms]))
 
     @property
@@ -404,7 +408,7 @@ class RegistryState(State):
         Empty if this node has not reached ``revision``. To tell that from "no changes", wait for the revision first.
         """
         changes = self._history.since(revision, sources, hidden=hidden)
-        if revision < self.nodes.instances_revision and not isinstance(changes, Compacted):
+        if revision < self.consul_nodes.instances_revision and not isinstance(changes, Compacted):
             return [change for change in changes if not is_node_change(change)]
         return changes
 
@@ -418,7 +422,7 @@ class RegistryState(State):
 
     @property
     def tokens(self) -> Tokens:
-        return self.auth.tokens
+        return self.access.tokens
 
     @property
     def members(self) -> Mapping[str, Member]:

@@ -161,7 +161,7 @@ def _round(log: Log, instances: int, turn: int) -> Iterator[tuple[str, float]]:
 
     def count_minimum(minimum: int) -> None:
         zone = Target("zone", "eu-west-1", "", "eu-west-1a")
-        sum(MinimumCheck(registry.management, registry, zone, minimum, by_address=True).steps())
+        sum(MinimumCheck(registry.traffic, registry, zone, minimum, by_address=True).steps())
 
     yield "a zone, --min-available 2", timed(lambda: count_minimum(2))[0]
     # The worst case: all instances are counted, while the drain of another zone is still being applied.

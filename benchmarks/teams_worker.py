@@ -19,7 +19,7 @@ from artemis.checks.commands import CheckedRegistration, RegisterChecked
 from artemis.checks.definitions import CheckDefinition
 from artemis.commands import Proposal, decode_entry, encode_entry, encode_proposal
 from artemis.keys.model import PutKey, WriteKeys
-from artemis.model import Instance, NativeRegistration
+from artemis.model import ForeignRegistration, Instance
 from artemis.outcomes import Refused
 from artemis.part import Command
 from artemis.registry import Registry
@@ -74,7 +74,7 @@ COMMANDS: dict[str, Callable[[int], Command]] = {
     ),
     "register through Eureka": lambda number: Transaction(
         (InstanceIs(instance(number).key, 0),),
-        (RegisterChecked((CheckedRegistration(instance(number), 60_000, (), NativeRegistration("eureka", b"{}")),)),),
+        (RegisterChecked((CheckedRegistration(instance(number), 60_000, (), ForeignRegistration("eureka", b"{}")),)),),
     ),
     "put a key": lambda number: Transaction((), (WriteKeys((PutKey(key_of(number), b"v"),)),)),
 }

@@ -229,7 +229,7 @@ class _Node:
         self._probe(checks, *_RESULTS[verdict])
 
     def _probed(self) -> list[Check]:
-        return [check for check in self.registry.health.table.by_id.values() if check.definition.is_probed]
+        return [check for check in self.registry.checks.table.by_id.values() if check.definition.is_probed]
 
     def _probe(self, checks: Iterable[Check], kind: ResultKind, reason: ProbeReason | None, code: int) -> None:
         if results := tuple([CheckResult(check.id, check.step, kind, reason, code) for check in checks]):
@@ -271,7 +271,7 @@ class _Node:
         linger_ms: int = 0,
     ) -> Outcome:
         outcome = self._order(command, request, timeout_ms, address, actor)
-        if self.registry.health.table.verdict_counts["starting"]:
+        if self.registry.checks.table.verdict_counts["starting"]:
             self._probe([check for check in self._probed() if check.verdict == "starting"], *_RESULTS["passing"])
         return outcome
 

@@ -12,7 +12,7 @@ from artemis.consensus.environment import Clock
 from artemis.consensus.proposals import Proposals
 from artemis.consensus.reads import Reads
 from artemis.consensus.storage.restore import EntryFailed
-from artemis.consensus.timer import SLOW_ENTRY_SECONDS_MAX, STALL_SECONDS
+from artemis.consensus.timer import SLOW_ENTRY_S_MAX, STALL_S
 from artemis.registry import Registry
 
 
@@ -28,8 +28,8 @@ class Applier:
     before_fan_out: Callable[[], None]
     """Called before applying an entry that is small but may change many records, such as the deletion of a prefix."""
     on_slow_entry: Callable[[float, bool], None]
-    """Called with the time taken to apply an entry, if that is between ``STALL_SECONDS`` and
-    ``SLOW_ENTRY_SECONDS_MAX``, and with whether its size or its fan-out can explain that."""
+    """Called with the time taken to apply an entry, if that is between ``STALL_S`` and
+    ``SLOW_ENTRY_S_MAX``, and with whether its size or its fan-out can explain that."""
     listeners: list[Callable[[int], None]] = field(default_factory=list)
     """Called with the applied index whenever it grows. Must not raise."""
     copies: list[Callable[[int, bytes | None], None]] = field(default_factory=list)
@@ -56,7 +56,7 @@ class Applier:
         self.digests.on_applied()
         self.proposals.batcher.on_applied(index, now)
         self._notify(index)
-        if STALL_SECONDS <= (seconds := self.clock() - now) <= SLOW_ENTRY_SECONDS_MAX:
+        if STALL_S <= (seconds := self.clock() - now) <= SLOW_ENTRY_S_MAX:
             self.on_slow_entry(seconds, fans_out or len(payload) >= self.proposals.limits.large_bytes)
 
     def replace(self, registry: Registry, index: int) -> None:

@@ -46,9 +46,9 @@ from artemis.consensus.storage.journal import Journal
 
 log = logging.getLogger("artemis.consensus")
 
-RETRY_SECONDS: Final = 0.1
+RETRY_S: Final = 0.1
 
-DISCOVERY_SECONDS: Final = 2.5
+DISCOVERY_S: Final = 2.5
 """How long an empty node waits for members that have not replied. Running members redial at least once per second, so
 they connect within this time."""
 
@@ -115,7 +115,7 @@ class Bootstrap:
         # A node whose ``peers`` setting names only itself may have belonged to a larger cluster. Give the members of
         # that cluster time to connect before bootstrapping a new one.
         waits = self.policy.auto_rejoin and self.identities.bootstraps_alone and not self._is_restored
-        self._bootstrap_at = self.clock() + DISCOVERY_SECONDS if waits else float("-inf")
+        self._bootstrap_at = self.clock() + DISCOVERY_S if waits else float("-inf")
 
     @property
     def done(self) -> bool:
@@ -186,11 +186,11 @@ class Bootstrap:
     @property
     def due_at(self) -> float:
         """When ``tick`` next repeats the introduction, in monotonic seconds."""
-        return self._introduced_at + RETRY_SECONDS
+        return self._introduced_at + RETRY_S
 
     def tick(self) -> None:
         """Repeat the introduction to all peers. A single node bootstraps its cluster without waiting for replies."""
-        if self.done or self.clock() - self._introduced_at < RETRY_SECONDS:
+        if self.done or self.clock() - self._introduced_at < RETRY_S:
             return
         self._introduced_at = self.clock()
         self._bootstrap_if_complete()
@@ -271,7 +271,7 @@ class Bootstrap:
         if self.done or not witnesses or len(self._cluster_ids()) > 1:
             self._stop_at = float("inf")
             return
-        self._stop_at = min(self._stop_at, self.clock() + DISCOVERY_SECONDS)
+        self._stop_at = min(self._stop_at, self.clock() + DISCOVERY_S)
         # Wait briefly for the remaining peers: one of them may know that this node was added again.
         if self.clock() >= self._stop_at or all(peer in self._terms for peer in self.configured):
             self.stop(self._data_loss(witnesses[0]))

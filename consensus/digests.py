@@ -7,7 +7,7 @@ There are three outcomes:
 - This node agrees with a quorum. Its state is correct, and members that differ are reported.
 - A quorum agrees and this node differs. The node is *quarantined*: until it is restarted it serves no requests and does
   not lead. Its log is intact, so it keeps voting and storing entries.
-- Digests differ and no quorum agrees, because a member is down. After ``MISMATCH_GRACE_SECONDS`` the members that
+- Digests differ and no quorum agrees, because a member is down. After ``MISMATCH_GRACE_S`` the members that
   differ stop serving requests. They stay in the cluster, so that the missing member can break the tie when it returns.
 
 With its digest, each member announces a log format: the newest that it can read, or an older one if an operator has
@@ -51,23 +51,23 @@ CHECKPOINT_MS = 1_000
 CHECKPOINTS_KEPT = 64
 """A member that lags by more checkpoints than this is not compared until it has caught up."""
 
-REPORT_SECONDS = 0.5
+REPORT_S = 0.5
 """A checkpoint triggers no report within this time of the previous report. A node that replays its log would otherwise
 flood its peers, because it passes an hour of checkpoints in a second."""
 
-IDLE_REPORT_SECONDS = 2.0
+IDLE_REPORT_S = 2.0
 """Longest time between two reports."""
 
-SERVING_SECONDS = 5.0
+SERVING_S = 5.0
 """A member counts as serving if it has reported within this time and lags this node by no more than this time."""
 
-MISMATCH_GRACE_SECONDS = 2.0
+MISMATCH_GRACE_S = 2.0
 """How long digests may differ without a quorum. The tie-breaking digest normally arrives within milliseconds."""
 
 SCRUB_BATCH_SIZE = 1_000
 """Maximum number of records scrubbed per event loop iteration: about 1 ms."""
 
-SCRUB_INTERVAL_SECONDS = 0.02
+SCRUB_INTERVAL_S = 0.02
 
 
 @dataclass(eq=False, repr=False)
@@ -106,7 +106,7 @@ class StateDigests:
     _last_reports: dict[str, tuple[float, StateDigest]] = field(default_factory=dict)
     """The last report of each connected member, with its arrival time."""
     _reports: deque[tuple[float, int]] = field(default_factory=lambda: deque([(float("-inf"), 0)]))
-    """Own reports of the last ``SERVING_SECONDS``, and the one before: (monotonic seconds, entry index)."""
+    """Own reports of the last ``SERVING_S``, and the one before: (monotonic seconds, entry index)."""
 
     def __post_init__(self) -> None:
         self.set_members(self.peers, frozenset((self.node_id, *self.peers)))
@@ -117,7 +117,7 @@ class StateDigests:
         """Return why this node must not serve from its state, or None."""
         if self.quarantined is not None:
             return self.quarantined
-        if self._mismatch is not None and self.clock() - self._mismatch[0] >= MISMATCH_GRACE_SECONDS:
+        if self._mismatch is not None and self.clock() - self._mismatch[0] >= MISMATCH_GRACE_S:
             others = ", ".join(self._mismatch[2])
             return f"state differs from {others} at entry {self._mismatch[1]}, and no quorum agrees on either"
         return None
@@ -156,7 +156,7 @@ class StateDigests:
     def serves(self, peer: str) -> bool | None:
         """Whether the state of ``peer`` is correct and current; None if it has not reported recently."""
         at, message = self._last_reports.get(peer, (0.0, None))
-        if message is None or self.clock() - at >= SERVING_SECONDS:
+        if message is None or self.clock() - at >= SERVING_S:
             return None
         suspects = self._mismatch[2] if self._mismatch is not None else ()
         return message.index >= self._reports[0][1] and peer not in (*self.differing, *suspects)
@@ -195,21 +195,21 @@ class StateDigests:
         if checkpoint == self._checkpoint:
             return
         self._checkpoint = checkpoint
-        if self.clock() - self._reports[-1][0] >= REPORT_SECONDS:
+        if self.clock() - self._reports[-1][0] >= REPORT_S:
             self.report()
         else:
             self._own_digest()
 
     def tick(self) -> None:
-        """Send a report if none was sent for ``IDLE_REPORT_SECONDS``. Call this several times per second."""
-        if self.clock() - self._reports[-1][0] >= IDLE_REPORT_SECONDS:
+        """Send a report if none was sent for ``IDLE_REPORT_S``. Call this several times per second."""
+        if self.clock() - self._reports[-1][0] >= IDLE_REPORT_S:
             self.report()
 
     def report(self) -> None:
         """Send the current digest to all members."""
         message, reports, now = self._own_digest(), self._reports, self.clock()
         reports.append((now, message.index))
-        while now - reports[1][0] >= SERVING_SECONDS:
+        while now - reports[1][0] >= SERVING_S:
             reports.popleft()
         for peer in self.peers:
             self.send(peer, message)
@@ -280,7 +280,7 @@ class StateDigests:
     def advance_scrub(self, now: float) -> None:
         """Reread the records that are due. Call this several times per second."""
         seconds = now - self._scrubbed_at
-        if seconds < SCRUB_INTERVAL_SECONDS:
+        if seconds < SCRUB_INTERVAL_S:
             return
         self._scrubbed_at = now
         wrong = self._scrub.advance(min(int(seconds * self.limits.reread_records_per_second), SCRUB_BATCH_SIZE))

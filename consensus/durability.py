@@ -29,22 +29,22 @@ from artemis.errors import DataDamaged
 
 log = logging.getLogger("artemis.consensus")
 
-REPAIR_SECONDS = 1.0
+REPAIR_S = 1.0
 """Delay between attempts to write to a failed disk."""
 
-RECENT_SYNCS_SECONDS = 15.0
+RECENT_SYNCS_S = 15.0
 """How long a sync counts as recent."""
 
-LATEST_SYNCS_SECONDS = 5.0
+LATEST_SYNCS_S = 5.0
 """The shorter window of ``RecentSyncs.longest_latest``: a disk that has recovered counts as fast again after this
 time."""
 
 TYPICAL_SAMPLES = 5
 """A typical duration is the median of this many samples, so that two outliers change nothing."""
 
-HUNG_SECONDS = 5.0
+HUNG_S = 5.0
 HUNG_SYNCS = 5
-"""A write hangs once it has taken ``HUNG_SECONDS``, and ``HUNG_SYNCS`` times as long as any recent one. The factor
+"""A write hangs once it has taken ``HUNG_S``, and ``HUNG_SYNCS`` times as long as any recent one. The factor
 allows for a write that starts a new segment, which needs four fsyncs."""
 
 
@@ -99,7 +99,7 @@ class Outbox:
 
 
 class RecentSyncs:
-    """The maximum and the median of the sync durations in the last ``RECENT_SYNCS_SECONDS``."""
+    """The maximum and the median of the sync durations in the last ``RECENT_SYNCS_S``."""
 
     def __init__(self) -> None:
         self._peaks: deque[tuple[float, float]] = deque()  # (end, seconds), each longer than all later ones
@@ -113,8 +113,8 @@ class RecentSyncs:
         self._latest.append(seconds)
 
     def longest_latest(self, now: float) -> float:
-        """Like ``longest``, but only of the last ``LATEST_SYNCS_SECONDS`` and the last few syncs."""
-        peak = next((seconds for end, seconds in self._peaks if now - end < LATEST_SYNCS_SECONDS), 0.0)
+        """Like ``longest``, but only of the last ``LATEST_SYNCS_S`` and the last few syncs."""
+        peak = next((seconds for end, seconds in self._peaks if now - end < LATEST_SYNCS_S), 0.0)
         return min(max(peak, *self._latest), self.longest(now))
 
     def typical(self, now: float) -> float:
@@ -123,7 +123,7 @@ class RecentSyncs:
 
     def longest(self, now: float) -> float:
         """Return the longest duration, or 0."""
-        while self._peaks and now - self._peaks[0][0] >= RECENT_SYNCS_SECONDS:
+        while self._peaks and now - self._peaks[0][0] >= RECENT_SYNCS_S:
             self._peaks.popleft()
         return self._peaks[0][1] if self._peaks else 0.0
 
@@ -181,7 +181,7 @@ class Durability:
     def _is_hung(self, seconds: float) -> bool:
         """Whether a write that has not returned after ``seconds`` counts as a failure."""
         return (
-            seconds >= HUNG_SECONDS
+            seconds >= HUNG_S
             and seconds >= self.timing.election_timeout_ms_min / 1000
             and seconds >= HUNG_SYNCS * self._recent.longest(self.clock())
         )
@@ -250,7 +250,7 @@ class Durability:
             self._synced(None)
 
     def _failed(self, error: Exception) -> None:
-        self._repair_at = self.clock() + REPAIR_SECONDS
+        self._repair_at = self.clock() + REPAIR_S
         self.outbox.drop()
         if self._failure is None:
             log.error("the journal cannot be written; this node steps down and stops acknowledging entries: %s", error)

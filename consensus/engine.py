@@ -56,7 +56,7 @@ P = ParamSpec("P")
 
 log = logging.getLogger("artemis.consensus")
 
-APPLY_WAIT_SECONDS = 0.001
+APPLY_WAIT_S = 0.001
 """How long a follower may postpone applying entries, so that its journal sync can run first. The disk thread cannot run
 while the engine's thread applies entries, so the next commit would wait for the apply and then for the sync."""
 
@@ -428,7 +428,7 @@ class Engine:
         if self.core.elections.has_live_leader or not self.gate.is_open:
             self.digests.tick()
         if self.core.role == "leader":
-            self._guarded(self.leadership.give_way_if_slow, estimate)
+            self._guarded(self.leadership.transfer_if_slow, estimate)
         self.bootstrap.tick()
         if (refusal := self.readiness.start_refusal()) is not None:
             self.fail(refusal)
@@ -604,7 +604,7 @@ class Engine:
             self._guarded(self.durability.sync)
         has_requests = len(self.proposals.pending) > 0 or not self.reads.barriers.idle
         if is_storing and self.core.behind and not has_requests:
-            self.timer.wake_within(APPLY_WAIT_SECONDS)
+            self.timer.wake_within(APPLY_WAIT_S)
         else:
             self._react()
         self.timer.tick_early()

@@ -23,7 +23,7 @@ log = logging.getLogger("artemis.consensus")
 PEERS_MAX: Final = 64
 """Most peers whose credentials are tracked. Beyond it, the oldest peer that is not a member is disconnected."""
 
-FOREIGN_SECONDS: Final = 5.0
+FOREIGN_S: Final = 5.0
 """How long a failed handshake with a foreign node is reported. A peer is redialed at least once per second."""
 
 
@@ -139,7 +139,7 @@ class Identities:
 
     def foreign_members(self) -> list[str]:
         """The members whose address currently leads to a node of another cluster."""
-        since = self.clock() - FOREIGN_SECONDS
+        since = self.clock() - FOREIGN_S
         return sorted(peer for peer, at in self._foreign_at.items() if at > since)
 
     def lone_bootstrappers(self) -> list[str]:

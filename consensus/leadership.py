@@ -28,15 +28,15 @@ from artemis.consensus.settings import ENTRY_OVERHEAD_BYTES, Limits, Timing
 from artemis.consensus.succession import Succession
 from artemis.consensus.timer import Timer
 
-ANNOUNCE_SECONDS = 0.003
+ANNOUNCE_S = 0.003
 """Writes are back to back if an entry follows the previous commit within this time. The next entry will then carry the
 commit index, so the leader waits up to this long before it sends the commit index in a separate message."""
 
-ANNOUNCE_RENEWALS_SECONDS = 0.02
-"""Replaces ``ANNOUNCE_SECONDS`` for lease renewals. Watchers rarely wait for their commit, and the next batch of
+ANNOUNCE_RENEWALS_S = 0.02
+"""Replaces ``ANNOUNCE_S`` for lease renewals. Watchers rarely wait for their commit, and the next batch of
 renewals takes longer to collect."""
 
-PIPELINE_WAIT_SECONDS = 0.05
+PIPELINE_WAIT_S = 0.05
 """How long proposals wait for room in the pipeline before they are appended anyway. On slow disks, a write would
 otherwise wait for three fsyncs: the one that frees the pipeline, the one that has just begun by then, and its own."""
 
@@ -232,7 +232,7 @@ class Leadership:
         ``only_renewals``: all pending proposals of this node are lease renewals.
         """
         now = self.clock()
-        window = ANNOUNCE_RENEWALS_SECONDS if only_renewals else ANNOUNCE_SECONDS
+        window = ANNOUNCE_RENEWALS_S if only_renewals else ANNOUNCE_S
         is_back_to_back = self._last_entry_at - self._committed_at < window
         self._committed_at = now
         if self.core.commit_index > self._announced_commit:
@@ -298,7 +298,7 @@ class Leadership:
     def _overdue_at(self) -> float:
         """When proposals stop waiting for the entries in flight. The wait is longer while this process keeps stalling,
         because a deeper pipeline would not help then."""
-        return self._last_entry_at + PIPELINE_WAIT_SECONDS + self.timer.stalls.slack(self.clock())
+        return self._last_entry_at + PIPELINE_WAIT_S + self.timer.stalls.timeout_extension(self.clock())
 
     def _is_batch_overdue(self, now: float) -> bool:
         """Whether the queued proposals have waited long enough for the entries in flight."""
@@ -309,7 +309,7 @@ class Leadership:
 
     # -- leadership transfer -------------------------------------------------------------------------------------------
 
-    def give_way_if_slow(self, estimate: Estimate) -> None:
+    def transfer_if_slow(self, estimate: Estimate) -> None:
         """Transfer leadership if another member would commit much faster."""
         if self._transfer is None and (successor := self.succession.faster_leader(estimate)) is not None:
             self.transfer_leadership(TRANSFER_TIMEOUT_MS, lambda: None, successor)

@@ -36,7 +36,7 @@ PROMOTION_LAG_MAX: Final = 250
 PROMOTION_STALENESS_MAX_US: Final = 1_000_000
 """Maximum staleness at which a learner counts as keeping up."""
 
-RETRY_SECONDS: Final = 0.2
+RETRY_S: Final = 0.2
 PROMOTION_TIMEOUT_MS: Final = 500
 PENDING_MAX: Final = 100
 
@@ -93,9 +93,7 @@ class MemberChanges:
         """When the next retry, deadline or promotion request is due, in monotonic seconds."""
         if not self._pending:
             return self._promotion_at
-        return min(
-            self._promotion_at, self._sent_at + RETRY_SECONDS, *(each.deadline.at for each in self._pending.values())
-        )
+        return min(self._promotion_at, self._sent_at + RETRY_S, *(each.deadline.at for each in self._pending.values()))
 
     @property
     def idle(self) -> bool:
@@ -122,7 +120,7 @@ class MemberChanges:
         if not self._pending or (now := self.clock()) < self.due_at:
             return
         self.expire(now)
-        if now < self._sent_at + RETRY_SECONDS:
+        if now < self._sent_at + RETRY_S:
             return
         self._sent_at = now
         for number, request in list(self._pending.items()):
@@ -147,7 +145,7 @@ class MemberChanges:
         now, is_due = self.clock(), self.clock() >= self._promotion_at
         # On slow links, allow for the two round trips that ``age_us`` includes: from this node to the leader, and from
         # the leader to a quorum.
-        keeps_up = self.core.age_us() <= PROMOTION_STALENESS_MAX_US + 2 * self.core.elections.slack * 1e6
+        keeps_up = self.core.age_us() <= PROMOTION_STALENESS_MAX_US + 2 * self.core.elections.timeout_extension * 1e6
         if is_due or self._promotion_at == float("inf") or not keeps_up:
             self._promotion_at = now + wait_ms / 1000
         if is_due and keeps_up and not self._pending:

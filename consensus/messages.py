@@ -219,7 +219,7 @@ class Slowness(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     """The fields of ``Measurements`` that a digest carries, for the time until the first ping."""
 
     sync_ms: int = 0
-    slack_ms: int = 0
+    timeout_extension_ms: int = 0
 
 
 class UpgradeHold(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -305,7 +305,7 @@ class Measurements(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
     sync_ms: int = 0
     """The longest recent journal sync, including one that is still running."""
-    slack_ms: int = 0
+    timeout_extension_ms: int = 0
     """The time added to election timeouts for the member's event-loop stalls. 0 unless it is short of CPU."""
     latest_sync_ms: int = 0
     """Like ``sync_ms``, but of a shorter period."""

@@ -39,10 +39,10 @@ from artemis.outcomes import Outcome
 from artemis.part import Command
 from artemis.registry import Registry
 
-ANNOUNCE_SECONDS = 0.2
+ANNOUNCE_S = 0.2
 """Delay between attempts to store this member's address and settings in the registry (``announce``)."""
 
-READY_POLL_SECONDS = 0.05
+READY_POLL_S = 0.05
 """How often a starting node checks whether it can make its first announcement."""
 
 ANNOUNCE_TIMEOUT_MS = 2000
@@ -170,13 +170,13 @@ class RegistryNode:
                     # Cleared even after a failure. Otherwise a setting that an older member does not support would keep
                     # this node in the "starting" state until that member is upgraded.
                     self._first_announcement_pending = False
-            await asyncio.sleep(READY_POLL_SECONDS if self._first_announcement_pending else ANNOUNCE_SECONDS)
+            await asyncio.sleep(READY_POLL_S if self._first_announcement_pending else ANNOUNCE_S)
 
     async def _announce_once(self, member: Member, meta: MemberMeta, settings: Mapping[str, int]) -> None:
         propose = partial(self.propose, timeout_ms=ANNOUNCE_TIMEOUT_MS, extension_ms_max=ANNOUNCE_EXTENSION_MS_MAX)
         if self.registry.members.get(member.node_id) != member:
             await propose(Announce(member))
-        if self.registry.nodes.member_meta.get(canonical(member.node_id), ()) != meta:
+        if self.registry.consul_nodes.member_meta.get(canonical(member.node_id), ()) != meta:
             await propose(SetMemberMeta(member.node_id, meta))
         if settings:
             # A command replaces a whole group of settings, so it must be made from the current values of the others.
@@ -201,7 +201,7 @@ def _completion(future: asyncio.Future[None]) -> Callable[[ArtemisError | None],
 log = logging.getLogger("artemis.consensus")
 
 
-VERIFY_FILES_SECONDS = 2.0
+VERIFY_FILES_S = 2.0
 """How often a node checks that its data files still exist. Each journal sync checks its own file."""
 
 
@@ -330,7 +330,7 @@ class ConsensusNode(RegistryNode):
             self._engine.journal.on_maintenance_done(error)
             self._verify_files_later(disk)
 
-        self._verifying = self._loop.call_later(VERIFY_FILES_SECONDS, self._queues[1].submit, disk.verify, verified)
+        self._verifying = self._loop.call_later(VERIFY_FILES_S, self._queues[1].submit, disk.verify, verified)
 
     def on_peer_message(self, listener: Callable[[], None]) -> None:
         """Call ``listener`` after each socket read from another member. Replaces the previous listener."""

@@ -1,6 +1,6 @@
 """Estimates the commit latency from the members' response times, and extends timeouts while the cluster is slow.
 
-The extra time is called *slack* for elections, *allowance* for requests, and *grace* for leases.
+The extra time is called *timeout extension* for elections, *allowance* for requests, and *grace* for leases.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from math import inf
 from artemis.consensus.environment import Clock
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.response_times import Estimate
-from artemis.consensus.timer import SLACK_SECONDS_MAX
+from artemis.consensus.timer import EXTENSION_S_MAX
 
-FAST_SECONDS = 0.1
+FAST_S = 0.1
 """The fixed timeouts already allow for commits of this duration, so a faster cluster gets no extra time."""
 
-COMMIT_SECONDS_MAX = 5.0
+COMMIT_S_MAX = 5.0
 """Cap on the estimated commit latency; anything longer is an outage. The cap also bounds how long the extra time takes
 to decay."""
 
@@ -38,7 +38,7 @@ class _SlowEntry:
     """The extra time that one slow entry gives to elections and to requests, and when that ends."""
 
     until: float
-    slack: float
+    timeout_extension: float
     allowance: float = 0.0
 
 
@@ -58,7 +58,7 @@ class Pace:
     """This node's round trip to the leader, plus the leader's to a quorum. Network latency alone makes the applied
     state this stale."""
     _updated_at: float = -inf
-    _entry_slack: float = 0.0
+    _entry_extension: float = 0.0
     _slow_entries: list[_SlowEntry] = field(default_factory=list)
     """Each expires on its own, so that shorter entries do not prolong the extra time of a long one. They are few,
     because each takes a good part of the time for which it is kept."""
@@ -69,13 +69,19 @@ class Pace:
         ``was_paused``: this process has just resumed, and reads requests that their clients have already abandoned.
         """
         core, now = self.core, self.clock()
-        has_extra = self.allowance or self.grace or self.distance or core.elections.slack or core.elections.vote_seconds
-        if not has_extra and estimate.is_within(FAST_SECONDS):
+        has_extra = (
+            self.allowance
+            or self.grace
+            or self.distance
+            or core.elections.timeout_extension
+            or core.elections.vote_seconds
+        )
+        if not has_extra and estimate.is_within(FAST_S):
             self._updated_at = now
             return  # the usual case, in which all results below are 0 again
         self._slow_entries = [entry for entry in self._slow_entries if now < entry.until]
-        self._entry_slack = max([entry.slack for entry in self._slow_entries], default=0.0)
-        core.set_slack(self._slack(estimate) + self._entry_slack)
+        self._entry_extension = max([entry.timeout_extension for entry in self._slow_entries], default=0.0)
+        core.set_timeout_extension(self._timeout_extension(estimate) + self._entry_extension)
         # Allow two commit latencies: a voter may have to finish a running fsync before it can fsync its vote.
         own_commit = self.commit_seconds(estimate, core.node_id, estimate.longest)
         core.elections.vote_seconds = _extra(2, own_commit) if own_commit < inf else 0.0
@@ -118,12 +124,12 @@ class Pace:
         was paused meanwhile, and a pause extends no request's timeout.
         """
         elections = self.core.elections
-        other_slack = elections.slack - self._entry_slack
-        timeout = elections.timeout - self._entry_slack
-        entry = _SlowEntry(until=self.clock() + seconds + timeout, slack=2 * seconds)
+        other_extension = elections.timeout_extension - self._entry_extension
+        timeout = elections.timeout - self._entry_extension
+        entry = _SlowEntry(until=self.clock() + seconds + timeout, timeout_extension=2 * seconds)
         self._slow_entries.append(entry)
-        self._entry_slack = max(self._entry_slack, entry.slack)
-        self.core.set_slack(other_slack + self._entry_slack)
+        self._entry_extension = max(self._entry_extension, entry.timeout_extension)
+        self.core.set_timeout_extension(other_extension + self._entry_extension)
         if is_large:
             entry.allowance = 2 * seconds
             self.entry_allowance = max(self.entry_allowance, entry.allowance)
@@ -140,9 +146,9 @@ class Pace:
             return inf
         return max([response(leader, leader), *followers[:needed]])
 
-    def _slack(self, estimate: Estimate) -> float:
-        """Return the slack that covers the event-loop stalls and round trips of the fastest quorum that includes this
-        node.
+    def _timeout_extension(self, estimate: Estimate) -> float:
+        """Return the timeout extension that covers the event-loop stalls and round trips of the fastest quorum that
+        includes this node.
 
         Healthy members that form a quorum thus replace a stalling leader as quickly as a dead one. Disks do not count,
         because a member keeps responding while it syncs.
@@ -150,18 +156,18 @@ class Pace:
         core = self.core
 
         def delay(_own: str, name: str) -> float:
-            return max(estimate.members[name].slack_ms / 1000, estimate.link(core.node_id, name))
+            return max(estimate.members[name].timeout_extension_ms / 1000, estimate.link(core.node_id, name))
 
-        slack = self.commit_seconds(estimate, core.node_id, delay)
-        if slack == inf:
-            slack = max(delay(core.node_id, name) for name in estimate.members)
+        timeout_extension = self.commit_seconds(estimate, core.node_id, delay)
+        if timeout_extension == inf:
+            timeout_extension = max(delay(core.node_id, name) for name in estimate.members)
         # Also cover the round trip to the leader. Its first heartbeat arrives a round trip after this node's vote, and
         # jitter on a long link delays later heartbeats.
         leader = core.leader_id or core.voted_for
         if leader in estimate.members:
-            slack = max(slack, estimate.link(core.node_id, leader))
-        return min(_extra(1, slack), SLACK_SECONDS_MAX)
+            timeout_extension = max(timeout_extension, estimate.link(core.node_id, leader))
+        return min(_extra(1, timeout_extension), EXTENSION_S_MAX)
 
 
 def _extra(count: int, seconds: float) -> float:
-    return count * min(seconds, COMMIT_SECONDS_MAX) if seconds >= FAST_SECONDS else 0.0
+    return count * min(seconds, COMMIT_S_MAX) if seconds >= FAST_S else 0.0

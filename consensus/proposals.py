@@ -45,7 +45,7 @@ from artemis.consensus.messages import Forward, Missed
 from artemis.consensus.pace import Pace
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.settings import ENTRY_OVERHEAD_BYTES, Limits
-from artemis.consensus.status import BEHIND_SECONDS, DurationHistogram
+from artemis.consensus.status import BEHIND_S, DurationHistogram
 from artemis.consensus.timer import Timer
 from artemis.deduplication import RequestId
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
@@ -57,7 +57,7 @@ from artemis.part import Command
 CLOCK_BEHIND_MS = IDLE_STEP_MS + 50
 """How far this node's lease clock may lag the clock that checks a proposal's deadline: one step plus one commit."""
 
-CATCH_UP_SECONDS = 0.25
+CATCH_UP_S = 0.25
 """How long a node that seems far behind delays a write before rejecting it. A node that has just reconnected needs two
 heartbeats to prove that it is current."""
 
@@ -228,10 +228,10 @@ class PendingProposals:
         self._take(pending.seq).resolve(Unavailable(reason, definite=not pending.sent))
 
     def expire_unsent(self, now: float, reason: str) -> float:
-        """Fail the unsent proposals that have waited for ``CATCH_UP_SECONDS``. Returns when the next one is due."""
+        """Fail the unsent proposals that have waited for ``CATCH_UP_S``. Returns when the next one is due."""
         due_at = inf
         for pending in [each for each in self._pending.values() if not each.sent]:
-            pending.catch_up_deadline = min(pending.catch_up_deadline, now + CATCH_UP_SECONDS)
+            pending.catch_up_deadline = min(pending.catch_up_deadline, now + CATCH_UP_S)
             if pending.catch_up_deadline <= now:
                 self._take(pending.seq).resolve(Unavailable(reason, definite=True))
             else:
@@ -459,15 +459,15 @@ class Proposals:
         not reached a log format in which it may propose."""
         if not self.gate.is_open:
             return True
-        return self.core.role != "leader" and self.core.age_us() > BEHIND_SECONDS * 1_000_000
+        return self.core.role != "leader" and self.core.age_us() > BEHIND_S * 1_000_000
 
     def _refuse_if_still_behind(self, now: float) -> None:
-        """Fail the proposals that have waited for ``CATCH_UP_SECONDS``, instead of waiting for their deadline."""
-        if now - self._started_at <= BEHIND_SECONDS:
+        """Fail the proposals that have waited for ``CATCH_UP_S``, instead of waiting for their deadline."""
+        if now - self._started_at <= BEHIND_S:
             return  # right after a start the age is unknown, and a write may wait for the first leader
         reason = NOT_SENT
         if self.core.elections.has_live_leader:
-            reason = f"this node's state is more than {BEHIND_SECONDS} s old"
+            reason = f"this node's state is more than {BEHIND_S} s old"
         reason = next(self.gate.reasons(), reason)
         self.timer.set_by(self.pending.expire_unsent(now, reason))
 

@@ -24,9 +24,9 @@ log = logging.getLogger("artemis.consensus")
 PAYLOAD_BYTES_MAX = 128 * 1024
 RUNNING_MAX = 4
 """Maximum number of queries that a node has in flight, and maximum number that it serves at once for each peer."""
-PAUSE_SECONDS = 0.25
+PAUSE_S = 0.25
 """How long a query counts as in flight after its end. That limits the rate."""
-TIMEOUT_SECONDS = 2.0
+TIMEOUT_S = 2.0
 
 QueryHandler = Callable[[bytes], Awaitable[bytes]]
 """Returns the reply to a query. May raise ``Unavailable``."""
@@ -46,7 +46,7 @@ class MemberQueries:
         self._serving: dict[asyncio.Task[None], str] = {}
         """The peer that each running handler serves."""
 
-    async def ask(self, peers: Iterable[str], payload: bytes, timeout_s: float = TIMEOUT_SECONDS) -> dict[str, bytes]:
+    async def ask(self, peers: Iterable[str], payload: bytes, timeout_s: float = TIMEOUT_S) -> dict[str, bytes]:
         """Return the replies of those ``peers`` that respond in time. Raises ``Unavailable`` if this node is busy."""
         try:
             async with asyncio.timeout(timeout_s):
@@ -65,7 +65,7 @@ class MemberQueries:
         finally:
             for peer in replies:
                 self._awaited.pop((peer, number), None)
-            loop.call_later(PAUSE_SECONDS, self._slots.release)
+            loop.call_later(PAUSE_S, self._slots.release)
         return {peer: reply.result() for peer, reply in replies.items() if reply.done() and reply.result() is not None}
 
     def on_message(self, peer: str, message: Query | QueryReply) -> None:
@@ -82,7 +82,7 @@ class MemberQueries:
     async def _serve(self, handler: QueryHandler, peer: str, query: Query) -> None:
         payload = None
         with suppress(TimeoutError, Unavailable):
-            async with asyncio.timeout(TIMEOUT_SECONDS):
+            async with asyncio.timeout(TIMEOUT_S):
                 payload = await handler(query.payload)
         if payload is not None and len(payload) > PAYLOAD_BYTES_MAX:
             log.error("the reply to a query of %s has %d bytes, and is not sent", peer, len(payload))

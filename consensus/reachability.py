@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from artemis.consensus.digests import SERVING_SECONDS
+from artemis.consensus.digests import SERVING_S
 from artemis.consensus.durability import Outbox
 from artemis.consensus.environment import Clock, PeerTransport
 from artemis.consensus.raft.core import RaftCore
@@ -53,4 +53,4 @@ class Reachability:
         return [peer for peer in voters if peer in self.outbox.links_up or self._is_recent(self._reported_at, peer)]
 
     def _is_recent(self, times: dict[str, float], peer: str) -> bool:
-        return peer in times and self.clock() - times[peer] < SERVING_SECONDS
+        return peer in times and self.clock() - times[peer] < SERVING_S

@@ -22,7 +22,7 @@ from artemis.consensus.reachability import Reachability
 from artemis.consensus.response_times import Estimate, ResponseTimes
 from artemis.consensus.snapshotting import SnapshotManager
 from artemis.consensus.status import (
-    BEHIND_SECONDS,
+    BEHIND_S,
     NO_LEADER,
     UNKNOWN_MS,
     UNKNOWN_US,
@@ -33,7 +33,7 @@ from artemis.consensus.status import (
 )
 from artemis.consensus.timer import Timer
 
-STUCK_SECONDS = 5.0
+STUCK_S = 5.0
 """How long the applied index may stall behind the commit index. Entries normally wait a few milliseconds."""
 
 SLOW_MS = 250
@@ -41,9 +41,9 @@ SLOW_MS = 250
 
 
 def _has_slow_disk(slowness: Measurements) -> bool:
-    # On a member that is short of CPU (``slack_ms`` > 0), brief undetected pauses inflate the measured sync times. So
-    # its threshold is doubled.
-    return slowness.sync_ms >= (2 * SLOW_MS if slowness.slack_ms else SLOW_MS)
+    # On a member that is short of CPU (``timeout_extension_ms`` > 0), brief undetected pauses inflate the measured sync
+    # times. So its threshold is doubled.
+    return slowness.sync_ms >= (2 * SLOW_MS if slowness.timeout_extension_ms else SLOW_MS)
 
 
 def _slow_links(estimate: Estimate) -> Iterator[SlowLink]:
@@ -72,12 +72,12 @@ class ApplyMonitor:
 
     def reason(self, now: float) -> str | None:
         """Return a description of the stall if applying is stuck, or None."""
-        if self._behind_since is None or now - self._behind_since < STUCK_SECONDS:
+        if self._behind_since is None or now - self._behind_since < STUCK_S:
             return None
         return f"entry {self._applied + 1} is committed and has not been applied for {now - self._behind_since:.0f} s"
 
 
-STATUS_SECONDS = 0.001
+STATUS_S = 0.001
 """How long a status is cached if nothing happens. Every HTTP response reads the status."""
 
 
@@ -110,16 +110,16 @@ class Readiness:
     _serving_at: float = float("-inf")
 
     def status(self) -> NodeStatus:
-        """Return the current status, at most ``STATUS_SECONDS`` old."""
+        """Return the current status, at most ``STATUS_S`` old."""
         now = self.clock()
-        if self._status is None or now - self._status_at >= STATUS_SECONDS:
+        if self._status is None or now - self._status_at >= STATUS_S:
             self._status, self._status_at = self._describe(), now
         return self._status
 
     def serving_status(self) -> ServingStatus:
-        """Return the part of ``status`` that requests need, at most ``STATUS_SECONDS`` old."""
+        """Return the part of ``status`` that requests need, at most ``STATUS_S`` old."""
         now = self.clock()
-        if self._serving is None or now - self._serving_at >= STATUS_SECONDS:
+        if self._serving is None or now - self._serving_at >= STATUS_S:
             self._serving, self._serving_at = self._describe_serving(), now
         return self._serving
 
@@ -192,7 +192,7 @@ class Readiness:
             unreached=() if self._joined else self._unreached(),
             sync_ms=slowness.sync_ms,
             slow_disk=_has_slow_disk(slowness),
-            short_of_cpu=slowness.slack_ms > 0,
+            short_of_cpu=slowness.timeout_extension_ms > 0,
             slow_links=tuple(_slow_links(estimate)),
             upgrade_holds=digests.holds(),
             stored_format=self.gate.stored_format,
@@ -207,7 +207,7 @@ class Readiness:
             serves=self.digests.serves(peer),
             sync_ms=None if slowness is None else slowness.sync_ms,
             slow_disk=slowness is not None and _has_slow_disk(slowness),
-            short_of_cpu=slowness is not None and slowness.slack_ms > 0,
+            short_of_cpu=slowness is not None and slowness.timeout_extension_ms > 0,
             unheard=() if report is None else report.unheard,
             refuses_clients=report is not None and report.load is not None and not report.load.serving_ms,
             clock_offset=self.response_times.clock_offset(peer),
@@ -267,6 +267,6 @@ class Readiness:
         elif self.changes.awaits_promotion:
             yield "rejoining: waiting to be promoted from learner to voter"
         age_us = core.age_us()
-        if age_us > BEHIND_SECONDS * 1_000_000:
+        if age_us > BEHIND_S * 1_000_000:
             age = "of unknown age" if age_us >= UNKNOWN_US else f"up to {age_us // 1000} ms old"
             yield f"state is {age}"

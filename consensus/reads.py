@@ -37,10 +37,10 @@ ROUNDS_IN_FLIGHT_MAX = 4
 """Maximum number of concurrent rounds. With 1, each read would wait for the previous round to finish. A high limit
 would batch fewer reads per round, and so send more messages."""
 
-RESEND_SECONDS = 0.1
+RESEND_S = 0.1
 """Resend interval of probes and ReadIndex requests, in case a request or its reply was lost."""
 
-PROBE_ALL_AFTER_SECONDS = 0.005
+PROBE_ALL_AFTER_S = 0.005
 """How long to wait for the fastest quorum before probing all members."""
 
 
@@ -95,16 +95,16 @@ class ReadIndexQueue:
                 callback(commit_index)
             return None
         self._last_round += 1
-        self._rounds[self._last_round] = _ProbeRound(commit_index, now + RESEND_SECONDS, callbacks, set())
+        self._rounds[self._last_round] = _ProbeRound(commit_index, now + RESEND_S, callbacks, set())
         return self._last_round
 
     def first_probe_targets(self, number: int, peers: Sequence[str], now: float) -> Sequence[str]:
         """Choose which peers to probe first in round ``number``. Periodically all are probed, to find the fastest
         quorum."""
-        if not self._fastest or now - self._probed_all_at >= RESEND_SECONDS:
+        if not self._fastest or now - self._probed_all_at >= RESEND_S:
             self._probed_all_at = now
             return peers
-        self._rounds[number].resend_at = now + PROBE_ALL_AFTER_SECONDS
+        self._rounds[number].resend_at = now + PROBE_ALL_AFTER_S
         return [peer for peer in peers if peer in self._fastest]
 
     def on_probe_reply(self, peer: str, number: int) -> None:
@@ -174,7 +174,7 @@ class ReadBarriers:
         if not self._waiting or len(self._rounds) >= ROUNDS_IN_FLIGHT_MAX:
             return None
         self._last_round += 1
-        self._rounds[self._last_round] = _BarrierRound(self._waiting, now + RESEND_SECONDS)
+        self._rounds[self._last_round] = _BarrierRound(self._waiting, now + RESEND_S)
         self._waiting = []
         return self._last_round
 
@@ -239,7 +239,7 @@ class ReadBarriers:
 def _take_due_rounds(rounds: Mapping[int, _ProbeRound] | Mapping[int, _BarrierRound], now: float) -> list[int]:
     due = [number for number, round_ in rounds.items() if now >= round_.resend_at]
     for number in due:
-        rounds[number].resend_at = now + RESEND_SECONDS
+        rounds[number].resend_at = now + RESEND_S
     return due
 
 
@@ -373,6 +373,6 @@ class Reads:
         number = self.barriers.start(now)
         if number is not None:
             rounds.append(number)
-            self.timer.set_by(now + RESEND_SECONDS)
+            self.timer.set_by(now + RESEND_S)
         for asked in rounds:
             self.outbox.send(leader, ReadIndexRequest(self.core.term, asked))

@@ -20,9 +20,9 @@ from artemis.consensus.messages import Measurements, Ping, Pong, Slowness, State
 from artemis.consensus.status import ClockOffset
 from artemis.consensus.timer import Timer
 
-PING_SECONDS = 1.0
+PING_S = 1.0
 
-SILENT_SECONDS = 1.5
+SILENT_S = 1.5
 """A member that sends nothing for this long counts as unresponsive. This is less than the default request timeout, so a
 node that has lost its quorum notices in time and does not extend the deadlines of requests."""
 
@@ -58,7 +58,10 @@ class Estimate:
         """Whether no member stalls, and any sync plus two round trips takes less than ``seconds``."""
         limit_ms = seconds * 1000 / 3
         for member in self.members.values():
-            if member.slack_ms or max(member.sync_ms, member.latest_sync_ms, member.typical_sync_ms) >= limit_ms:
+            if (
+                member.timeout_extension_ms
+                or max(member.sync_ms, member.latest_sync_ms, member.typical_sync_ms) >= limit_ms
+            ):
                 return False
             for _, longest in member.round_trips_ms.values():
                 if longest >= limit_ms:
@@ -84,7 +87,7 @@ class Estimate:
     def longest(self, leader: str, member: str) -> float:
         """Return how long ``member`` may take to store an entry of ``leader`` and acknowledge it, for any reason."""
         own = self.members[member]
-        return max(self.round_trip(leader, member), own.slack_ms / 1000) + own.latest_sync_ms / 1000
+        return max(self.round_trip(leader, member), own.timeout_extension_ms / 1000) + own.latest_sync_ms / 1000
 
     def typical(self, leader: str, member: str) -> float:
         """Like ``longest``, but without outliers and without delays from CPU load, which any other leader would have
@@ -134,7 +137,7 @@ class ResponseTimes:
         peers = self._responsive()
         return Measurements(
             sync_ms=int(self.durability.sync_seconds * 1000),
-            slack_ms=int(self.timer.stalls.slack(self.clock()) * 1000),
+            timeout_extension_ms=int(self.timer.stalls.timeout_extension(self.clock()) * 1000),
             latest_sync_ms=int(self.durability.latest_sync_seconds * 1000),
             typical_sync_ms=int(self.durability.typical_sync_seconds * 1000),
             # Event-loop lag inflates round trips. The second highest sample rises before the median round trip does and
@@ -165,11 +168,11 @@ class ResponseTimes:
     def slowness(self) -> Slowness:
         """Return the part of ``own`` that is sent with digests."""
         own = self.own()
-        return Slowness(own.sync_ms, own.slack_ms)
+        return Slowness(own.sync_ms, own.timeout_extension_ms)
 
     def tick(self) -> None:
         """Send the periodic pings. Call this several times per second."""
-        if self.clock() - self._pinged_at >= PING_SECONDS:
+        if self.clock() - self._pinged_at >= PING_S:
             self._pinged_at = self.clock()
             self._lags_ms.append(int(self.timer.take_longest_lag() * 1000))
             self.ping()
@@ -208,7 +211,10 @@ class ResponseTimes:
         if name not in self._peers:
             slowness = report.slowness or Slowness()
             measurements = Measurements(
-                slowness.sync_ms, slowness.slack_ms, latest_sync_ms=slowness.sync_ms, typical_sync_ms=slowness.sync_ms
+                slowness.sync_ms,
+                slowness.timeout_extension_ms,
+                latest_sync_ms=slowness.sync_ms,
+                typical_sync_ms=slowness.sync_ms,
             )
             self._record(name, measurements)
 
@@ -223,7 +229,7 @@ class ResponseTimes:
             peer = self._peers.setdefault(name, peer)
         now = self.clock()
         # The next message may be late by a stall of either side, or by the jitter of a slow link.
-        stalls = measurements.slack_ms / 1000 + self.timer.stalls.slack(now)
-        peer.responsive_until = now + SILENT_SECONDS + stalls + median_low(peer.round_trips_ms) / 1000
+        stalls = measurements.timeout_extension_ms / 1000 + self.timer.stalls.timeout_extension(now)
+        peer.responsive_until = now + SILENT_S + stalls + median_low(peer.round_trips_ms) / 1000
         peer.measurements = measurements
         return peer

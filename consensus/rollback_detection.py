@@ -38,14 +38,14 @@ FILE: Final = "acknowledged.bin"
 TEMPORARY: Final = "acknowledged.tmp"
 FORMAT_VERSION: Final = 1
 
-STORE_SECONDS: Final = 1.0
+STORE_S: Final = 1.0
 """Minimum interval between writes of the file. A killed member forgets what it learned since the last write."""
 
 GENERATION: Final = 1 << 32
 """A cluster that is restored from a backup gets a pseudo-random *generation* number, and its terms start at that number
 times this value (``bootstrap``). A cluster that was never restored has generation 0."""
 
-RETRY_SECONDS: Final = 10.0
+RETRY_S: Final = 10.0
 """Delay after a failed write, for example on a full disk."""
 
 
@@ -136,7 +136,7 @@ class RollbackDetector:
         if self.indexes == self._stored:
             return
         self._writing = True
-        self._not_before = self.clock() + STORE_SECONDS
+        self._not_before = self.clock() + STORE_S
         indexes = dict(self.indexes)
 
         def written(result: BaseException | None) -> None:
@@ -145,7 +145,7 @@ class RollbackDetector:
                 self._stored = indexes
             else:
                 log.warning("%s is not written: %s", FILE, result)
-                self._not_before = self.clock() + RETRY_SECONDS
+                self._not_before = self.clock() + RETRY_S
 
         self.queue.submit(lambda: self._write(indexes), written)
 

@@ -32,10 +32,10 @@ from artemis.registry import Registry
 
 log = logging.getLogger("artemis.consensus")
 
-RESEND_SECONDS = 2.0
+RESEND_S = 2.0
 """Resend interval of an unacknowledged chunk, whose reply may have been lost with its connection."""
 
-RETRY_SECONDS = 10.0
+RETRY_S = 10.0
 """Delay after a snapshot that could not be written, for example because the disk is full."""
 
 
@@ -114,7 +114,7 @@ class SnapshotManager:
         if (too_long or (self._log_too_big() and grown > 1) or self._pending_rejoins) and now >= self._not_before:
             self.take()
         for peer, transfer in self._transfers.items():
-            if now - transfer.sent_at >= RESEND_SECONDS:
+            if now - transfer.sent_at >= RESEND_S:
                 self._send_chunk(peer, transfer)
 
     def take(self) -> None:
@@ -133,7 +133,7 @@ class SnapshotManager:
     def _on_written(self, result: SnapshotHeader | BaseException) -> None:
         if isinstance(result, BaseException):
             log.error("snapshot not written, the log keeps growing: %s", result)
-            self._not_before = self.clock() + RETRY_SECONDS
+            self._not_before = self.clock() + RETRY_S
             return
         log.info("snapshot up to entry %d written", result.index)
         for peer, (index, journal_id) in list(self._pending_rejoins.items()):

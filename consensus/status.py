@@ -14,7 +14,7 @@ UNKNOWN_US = 2**53
 UNKNOWN_MS = UNKNOWN_US // 1000
 """Stands for an unknown staleness, in milliseconds. Larger than any limit that a client may set."""
 
-BEHIND_SECONDS = 5
+BEHIND_S = 5
 """A node whose state may be staler than this is not ready and rejects writes."""
 
 NO_LEADER = "no leader"

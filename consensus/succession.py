@@ -9,7 +9,7 @@ from math import inf
 from artemis.consensus.digests import StateDigests
 from artemis.consensus.durability import Durability
 from artemis.consensus.environment import Clock
-from artemis.consensus.pace import FAST_SECONDS, Pace
+from artemis.consensus.pace import FAST_S, Pace
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.response_times import Estimate, ResponseTimes
 
@@ -18,15 +18,15 @@ log = logging.getLogger("artemis.consensus")
 GIVE_WAY_FACTOR = 2
 """How much faster another leader must be. The margin keeps jitter from moving the leadership back and forth."""
 
-RETRY_SECONDS = 15.0
+RETRY_S = 15.0
 """Minimum time between attempts to transfer leadership to a faster member. Writes wait during each attempt."""
 
-TIE_SECONDS = 0.05
+TIE_S = 0.05
 """Successors whose commit latencies differ by less than this are equally good, and the first to catch up takes over."""
 
 TRANSFER_RESPONSES = 3
 """A successor needs up to two response times to catch up, and one to take over."""
-TRANSFER_SECONDS_MAX = 8.0
+TRANSFER_S_MAX = 8.0
 
 
 @dataclass(eq=False, repr=False)
@@ -67,20 +67,20 @@ class Succession:
         costs = {}
         for name, commit in self._rivals(estimate).items():
             member = estimate.members[name]
-            costs[name] = commit + (member.sync_ms + member.slack_ms) / 1000
-        return [name for name, cost in costs.items() if cost <= min(costs.values()) + TIE_SECONDS]
+            costs[name] = commit + (member.sync_ms + member.timeout_extension_ms) / 1000
+        return [name for name, cost in costs.items() if cost <= min(costs.values()) + TIE_S]
 
     def transfer_seconds(self, successors: list[str]) -> float:
         """Return the extra time that a transfer to one of ``successors`` needs."""
         estimate = self.response_times.estimate()
         responses = [estimate.longest(self.core.node_id, name) for name in successors if name in estimate.members]
-        return min(TRANSFER_RESPONSES * max(responses, default=0.0), TRANSFER_SECONDS_MAX)
+        return min(TRANSFER_RESPONSES * max(responses, default=0.0), TRANSFER_S_MAX)
 
     def faster_leader(self, estimate: Estimate) -> str | None:
         """Return the member to which this leader should transfer leadership now, if any. Call this several times per
         second."""
         now = self.clock()
-        if now < self._retry_at or estimate.is_within(FAST_SECONDS) or self._much_faster(estimate, estimate) is None:
+        if now < self._retry_at or estimate.is_within(FAST_S) or self._much_faster(estimate, estimate) is None:
             self._slower_since = None
             return None
         if self._slower_since is None:
@@ -89,7 +89,7 @@ class Succession:
             self.response_times.ping()
         successor = self._much_faster(estimate, self.response_times.estimate(self._slower_since))
         if successor is not None:
-            self._retry_at = now + RETRY_SECONDS
+            self._retry_at = now + RETRY_S
             log.warning("this node transfers leadership to %s, which has a faster disk or faster links", successor)
         return successor
 
@@ -101,7 +101,7 @@ class Succession:
         running = self.durability.running_seconds
         if running >= self.core.elections.timeout:
             own = max(own, running)  # the sync may never return
-        limit = (own - FAST_SECONDS) / GIVE_WAY_FACTOR - self._accepted_distance
+        limit = (own - FAST_S) / GIVE_WAY_FACTOR - self._accepted_distance
         if limit <= 0:
             return None
         faster = [(commit, name) for name, commit in self._rivals(others).items() if commit < limit]

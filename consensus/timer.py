@@ -3,8 +3,8 @@
 The timer fires at the next deadline, so an idle node uses almost no CPU. A new deadline can only make it fire earlier;
 an obsolete deadline costs at most one spurious tick. Ticks are frequent enough to detect that the process was paused.
 
-A *step* processes the engine's pending work. A *tick* checks deadlines and runs periodic work. The *slack* is the time
-that is added to election timeouts while the event loop keeps stalling.
+A *step* processes the engine's pending work. A *tick* checks deadlines and runs periodic work. The *timeout extension*
+is the time that is added to election timeouts while the event loop keeps stalling.
 """
 
 from __future__ import annotations
@@ -15,21 +15,22 @@ from collections.abc import Callable
 from artemis.consensus.deadline import Deadline
 from artemis.consensus.environment import Clock, Scheduler, TimerHandle
 
-LONG_STALL_SECONDS = 1.0
+LONG_STALL_S = 1.0
 """A stall of this length exceeds an election timeout, so the other members may have elected a new leader meanwhile."""
 
-STALL_NOT_READY_SECONDS = 2.0
+STALL_NOT_READY_S = 2.0
 """How long a node reports not ready after a long stall: long enough for a probe to see it, but short, because a
 suspended host stalls all its nodes at once."""
 
-RECENT_STALLS_SECONDS = 5.0
-"""How long a stall counts towards the slack. Failover is back to normal speed this long after a CPU shortage ends."""
+RECENT_STALLS_S = 5.0
+"""How long a stall counts towards the timeout extension. Failover is back to normal speed this long after a CPU
+shortage ends."""
 
-SLACK_STALLS = 4
-"""The slack as a multiple of the typical stall duration. A round trip can span two stalls of the sender and one of the
-receiver."""
+EXTENSION_STALLS = 4
+"""The timeout extension as a multiple of the typical stall duration. A round trip can span two stalls of the sender and
+one of the receiver."""
 
-SLACK_SECONDS_MAX = 3.0
+EXTENSION_S_MAX = 3.0
 
 
 class StallDetector:
@@ -46,58 +47,58 @@ class StallDetector:
         self._ended_at = float("-inf")
         self._seconds = 0.0
 
-    def slack(self, now: float) -> float:
+    def timeout_extension(self, now: float) -> float:
         """Return the seconds to add to election timeouts because this process keeps stalling, as under a CPU limit.
 
         The longest stall is ignored, because an isolated stall does not indicate that more will follow.
         """
-        while self._recent and now - self._recent[0][0] >= RECENT_STALLS_SECONDS:
+        while self._recent and now - self._recent[0][0] >= RECENT_STALLS_S:
             self._recent.popleft()
         if len(self._recent) < 2:
             return 0.0
         typical = sorted([seconds for _, seconds in self._recent])[-2]
-        return min(SLACK_STALLS * typical, SLACK_SECONDS_MAX)
+        return min(EXTENSION_STALLS * typical, EXTENSION_S_MAX)
 
     def ended(self, now: float, seconds: float, applying_seconds: float = 0.0) -> None:
         """Record a stall of ``seconds`` that ended at ``now``, and how much of it was spent on a slow entry."""
         paused = seconds - applying_seconds
-        is_explained = paused < max(LONG_STALL_SECONDS, self.slack(now))
+        is_explained = paused < max(LONG_STALL_S, self.timeout_extension(now))
         self.resumed_at = now
-        if paused > STALL_SECONDS:
+        if paused > STALL_S:
             self._recent.append((now, paused))
-        if seconds >= LONG_STALL_SECONDS and is_explained:
+        if seconds >= LONG_STALL_S and is_explained:
             self.busy_until = now
-        elif seconds >= LONG_STALL_SECONDS:
+        elif seconds >= LONG_STALL_S:
             self.count += 1
             self._ended_at, self._seconds = now, seconds
 
     def reason(self, now: float) -> str | None:
         """Why the node is not ready, or None."""
-        if now - self._ended_at >= STALL_NOT_READY_SECONDS:
+        if now - self._ended_at >= STALL_NOT_READY_S:
             return None
         return f"the event loop stalled for {self._seconds * 1000:.0f} ms, {now - self._ended_at:.0f} s ago"
 
 
-STALL_SECONDS = 0.1
+STALL_S = 0.1
 """A timer that fires later than this indicates that the process was paused."""
 
-SLOW_ENTRY_SECONDS_MAX = 5.0
-"""An entry that takes from ``STALL_SECONDS`` up to this long to apply is *slow*. No entry takes longer, unless the
+SLOW_ENTRY_S_MAX = 5.0
+"""An entry that takes from ``STALL_S`` up to this long to apply is *slow*. No entry takes longer, unless the
 process is paused meanwhile."""
 
-STALL_GRACE_SECONDS = 0.05
+STALL_GRACE_S = 0.05
 """How long a node drains its sockets after a stall before it checks deadlines. Otherwise it would depose a healthy
 leader because of its own pause, and fail writes whose acknowledgements have already arrived."""
 
 PERIODS_MAX = 11
-"""Maximum number of periods (``Timing.timer_ms``) between ticks. Together with ``STALL_SECONDS`` it keeps undetected
+"""Maximum number of periods (``Timing.timer_ms``) between ticks. Together with ``STALL_S`` it keeps undetected
 stalls well below the minimum election timeout."""
 
 PERIODS_EARLY = 3
 """A tick whose only purpose is stall detection may run this many periods early, if a message has woken the process
 anyway. With default settings, a follower then ticks on every second heartbeat and needs no timer wake-up."""
 
-LATE_SECONDS = 0.001
+LATE_S = 0.001
 """The timer fires this long after a deadline, so that the deadline has certainly passed. Event loops count whole
 milliseconds, and their clock may differ from the engine's in its last digits."""
 
@@ -137,16 +138,16 @@ class Timer:
         """Schedule a step in ``seconds``, unless another step runs first. Unlike ``set_by``, this causes no tick."""
         at = self._clock() + seconds
         if self._postponed is not None:
-            if self._postponed_to <= at + LATE_SECONDS:
+            if self._postponed_to <= at + LATE_S:
                 return
             self._postponed.cancel()
         self._postponed_to = at
-        self._postponed = self._scheduler.call_later(seconds + LATE_SECONDS, self.step_now)
+        self._postponed = self._scheduler.call_later(seconds + LATE_S, self.step_now)
 
     @property
     def is_starved(self) -> bool:
         """Whether this process keeps stalling, so that each event-loop iteration adds 0.1 s or more to a commit."""
-        return self.stalls.slack(self._clock()) > 0
+        return self.stalls.timeout_extension(self._clock()) > 0
 
     def step_now(self) -> None:
         """Call ``step`` now, in place of a scheduled call. Never call this from within a step."""
@@ -174,11 +175,11 @@ class Timer:
         now = self._clock()
         if now > self._due:
             self._longest_lag = max(self._longest_lag, now - self._due)
-            if now - self._due > STALL_SECONDS:
-                # Skip the grace period if the slack already covers the stall. A process that runs for only a few
-                # milliseconds at a time would otherwise always be in a grace period.
-                if applying_seconds or now - self._due > self.stalls.slack(now) / 2:
-                    self.grace_until = now + STALL_GRACE_SECONDS
+            if now - self._due > STALL_S:
+                # Skip the grace period if the timeout extension already covers the stall. A process that runs for only
+                # a few milliseconds at a time would otherwise always be in a grace period.
+                if applying_seconds or now - self._due > self.stalls.timeout_extension(now) / 2:
+                    self.grace_until = now + STALL_GRACE_S
                 self.stalls.ended(now, now - self._due, applying_seconds)
             self._due = now
         return now < self.grace_until
@@ -192,7 +193,7 @@ class Timer:
     def seconds_since_stall(self) -> float:
         """Return how long the process has run without a stall, even if ``after_stall`` has not seen the last one."""
         now = self._clock()
-        if now - self._due > STALL_SECONDS:
+        if now - self._due > STALL_S:
             return 0.0
         return now - self.stalls.resumed_at
 
@@ -214,7 +215,7 @@ class Timer:
         wait = deadline - now
         if wait <= 0:
             wait = self._period
-        seconds = min(wait + LATE_SECONDS, self._period * PERIODS_MAX)
+        seconds = min(wait + LATE_S, self._period * PERIODS_MAX)
         self._cancel()
         self._due = now + seconds
         self._early_from = self._due - self._period * PERIODS_EARLY if seconds < wait else float("inf")

@@ -20,10 +20,10 @@ from artemis.api.service.access.guard import DENIALS, Grant, Guard
 from artemis.api.service.operations import Operation
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 
-POLL_SECONDS = 0.5
+POLL_S = 0.5
 STREAMS_AT_FULL_RATE = 20
 """Beyond this number of streams, the poll interval grows in proportion."""
-KEEPALIVE_SECONDS = 4.0
+KEEPALIVE_S = 4.0
 """Interval of the event ``alive``. A page that hears nothing for 10 s takes the node for frozen (``console.js``)."""
 AGE_STEP_MS = 10_000
 """While there is no leader, pages reload at this interval to show how stale the node's data has become."""
@@ -77,7 +77,7 @@ class ChangeNotifier:
                 if state != page_state:
                     page_state = state
                     yield f"id: {state}\nevent: changed\ndata: {state}\n\n".encode()
-                done, _ = await asyncio.wait((changed,), timeout=KEEPALIVE_SECONDS)
+                done, _ = await asyncio.wait((changed,), timeout=KEEPALIVE_S)
                 if not done:
                     yield b"event: alive\ndata:\n\n"
         finally:
@@ -96,7 +96,7 @@ class ChangeNotifier:
         if state != self._last_state:
             self._last_state = state
             self._wake()
-        asyncio.get_running_loop().call_later(POLL_SECONDS * max(1, self._streams / STREAMS_AT_FULL_RATE), self._poll)
+        asyncio.get_running_loop().call_later(POLL_S * max(1, self._streams / STREAMS_AT_FULL_RATE), self._poll)
 
     def _wake(self) -> None:
         if self._changed is not None:

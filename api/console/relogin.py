@@ -19,7 +19,7 @@ PROXY_COOKIE: Final = "_oauth2_proxy"
 """The default name of the proxy's session cookie. A large one is split into several with a suffix."""
 PROXY_LOGIN: Final = "/oauth2/start"
 REDIRECTED_COOKIE: Final = "artemis-relogin"
-REDIRECTED_SECONDS: Final = 30
+REDIRECTED_S: Final = 30
 """Minimum time between two redirects. Prevents a redirect loop if the login yields another expired JWT."""
 
 
@@ -31,7 +31,7 @@ def relogin_url(request: Request, viewer: Viewer, page: str) -> str | None:
 
 
 def redirect_once(request: Request, url: str) -> Response | None:
-    """Redirect a page navigation to the login at ``url``, at most once per ``REDIRECTED_SECONDS``.
+    """Redirect a page navigation to the login at ``url``, at most once per ``REDIRECTED_S``.
 
     Returns None for other requests: a script could not follow the redirect, and a form would silently lose its input.
     """
@@ -40,5 +40,5 @@ def redirect_once(request: Request, url: str) -> Response | None:
     if not is_navigation or "x-requested-with" in request.headers or REDIRECTED_COOKIE in request.cookies:
         return None
     response = RedirectResponse(url, HTTPStatus.SEE_OTHER, {"cache-control": "no-store"})
-    response.set_cookie(REDIRECTED_COOKIE, "1", REDIRECTED_SECONDS, path=None, httponly=True, samesite="lax")
+    response.set_cookie(REDIRECTED_COOKIE, "1", REDIRECTED_S, path=None, httponly=True, samesite="lax")
     return response

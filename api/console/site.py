@@ -48,12 +48,12 @@ if TYPE_CHECKING:
 
 ROOT: Final = "/ui/"
 HOME: Final = "./"
-COOKIE_SECONDS: Final = 12 * 3600
+COOKIE_S: Final = 12 * 3600
 SECRET_CHARACTERS_MAX: Final = 4_000
 """Browsers drop a cookie of more than 4,096 bytes."""
 FORM_BYTES_MAX: Final = 16 * 1024
 FORM_FIELDS_MAX: Final = 50
-RENDER_CACHE_SECONDS: Final = 0.5
+RENDER_CACHE_S: Final = 0.5
 RENDER_CACHE_ENTRIES: Final = 32
 PACKAGE_DIR: Final = Path(__file__).parent
 MEDIA_TYPES: Final = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
@@ -242,7 +242,7 @@ class Console:
             if len(self._renders) == RENDER_CACHE_ENTRIES:
                 return await render()
             self._renders[key] = asyncio.ensure_future(render())
-            asyncio.get_running_loop().call_later(RENDER_CACHE_SECONDS, self._renders.pop, key)
+            asyncio.get_running_loop().call_later(RENDER_CACHE_S, self._renders.pop, key)
         return await asyncio.shield(self._renders[key])
 
     def _render(
@@ -409,7 +409,7 @@ class Console:
         secure = request.url.scheme == "https" or request.headers.get("origin", "").startswith("https://")
         # Without a path, browsers scope the cookie to the console's directory, including a proxy's prefix.
         # With "lax" they also send it when they follow a link from another site. No GET changes anything.
-        response.set_cookie(COOKIE, secret, COOKIE_SECONDS, path=None, secure=secure, httponly=True, samesite="lax")
+        response.set_cookie(COOKIE, secret, COOKIE_S, path=None, secure=secure, httponly=True, samesite="lax")
         return response
 
     async def _stream(self, request: Request, send: Send) -> None:

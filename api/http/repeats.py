@@ -39,7 +39,7 @@ from artemis.api.server.plans import REPEAT_IDLE_S_MIN, ConnectionPlans, Plan, W
 from artemis.api.service.access.guard import DENIALS
 from artemis.api.service.access.principal import Principal
 from artemis.api.service.context import Deadline
-from artemis.api.service.pacing import GROUP_INTERVAL_MS, patience_s
+from artemis.api.service.pacing import GROUP_INTERVAL_MS, max_delay_s
 from artemis.api.service.registration.batching import Batch
 from artemis.api.service.registration.missed import MissedRenewals
 from artemis.api.service.registration.renewals import BATCH_LEASES_MAX, RenewedLeases, all_renewed
@@ -105,7 +105,7 @@ class RepeatedHeartbeat(Plan):
         self.answered_at: float = request.scope[CONNECTION].loop.time()
         """When the previous one got its response, on the same clock."""
         self.respond_by = 0.0
-        """When the patience of the waiting heartbeat ends, on the same clock."""
+        """When the waiting heartbeat reaches its maximum delay, on the same clock."""
         self.waited_s = 0.0
         """The age of the heartbeat when it joined a batch."""
         self.first = 0
@@ -122,9 +122,9 @@ class RepeatedHeartbeat(Plan):
         self.arrived_at = now
         # The previous renewal was committed just before its response. Other requests may have followed it.
         expires_in_ms = self.leases.ttl_ms - int(max(idle_s, now - self.answered_at) * 1000)
-        patience = patience_s(idle_s, self.deadline.timeout_ms, expires_in_ms)
-        self.respond_by = now + patience
-        self._repeater.wait(self, patience)
+        max_delay = max_delay_s(idle_s, self.deadline.timeout_ms, expires_in_ms)
+        self.respond_by = now + max_delay
+        self._repeater.wait(self, max_delay)
         return True
 
     def take_connection(self) -> WaitingConnection:
@@ -402,8 +402,8 @@ class Repeater:
 
     # Heartbeats
 
-    def wait(self, heartbeat: RepeatedHeartbeat, patience: float) -> None:
-        """Queue a heartbeat for the next Raft proposal, which may be delayed by up to ``patience`` seconds.
+    def wait(self, heartbeat: RepeatedHeartbeat, max_delay: float) -> None:
+        """Queue a heartbeat for the next Raft proposal, which may be delayed by up to ``max_delay`` seconds.
 
         A full queue is proposed at once, which bounds the work per proposal.
         """
@@ -413,7 +413,7 @@ class Repeater:
         self.unanswered[heartbeat] = None
         self._waiting.append(heartbeat)
         is_full = len(self._waiting) >= BATCH_LEASES_MAX
-        self._renewals.pacer.defer(self._join, 0.0 if is_full else patience, self._loop)
+        self._renewals.pacer.defer(self._join, 0.0 if is_full else max_delay, self._loop)
 
     def _is_beyond_capacity(self, heartbeat: RepeatedHeartbeat) -> bool:
         """Whether to shed a heartbeat, because the backlog is so long that otherwise all heartbeats would time out."""
@@ -475,8 +475,8 @@ class Repeater:
 
     def _on_finished(self, batch: Batch[int, Renewed], heartbeats: list[RepeatedHeartbeat]) -> None:
         responses: dict[tuple[str, bytes], ApiResponse] = {}
-        # Respond to a large batch group by group, so that it holds up no other work, but within each one's patience.
-        # A process that is short of CPU would wake up too late, and leaves the order to its work queue.
+        # Respond to a large batch group by group, so that it holds up no other work, but within each one's maximum
+        # delay. A process that is short of CPU would wake up too late, and leaves the order to its work queue.
         may_pause = not self._account.queue.cpu_share.is_scarce
         heartbeats.sort(key=attrgetter("respond_by"))
         now = self._loop.time()

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 SocketHandler = Callable[["ApiSocket"], Awaitable[None]]
 
-SEND_SECONDS = 10.0
+SEND_S = 10.0
 """How long a client may leave its send buffer full before it is disconnected."""
 
 
@@ -124,7 +124,7 @@ class ApiSocket(WebSocket):
         if self.connection.writable.is_set():
             return
         with suppress(TimeoutError):  # if chained to SocketStalled, the error would form a cycle with the task
-            async with asyncio.timeout(SEND_SECONDS):
+            async with asyncio.timeout(SEND_S):
                 await self.connection.writable.wait()
             return
         self.connection.fail(WS_1013_TRY_AGAIN_LATER, "the client reads too slowly; resume from the last revision")

@@ -24,8 +24,8 @@ logger = logging.getLogger(__name__)
 
 VERSION = version("artemis-registry")
 READ_BYTES = 1 << 20
-READY_POLL_SECONDS = 1.0
-RETRY_SECONDS = 60.0
+READY_POLL_S = 1.0
+RETRY_S = 60.0
 """Delay after a failed backup."""
 SUMMARY_HEADER = "x-artemis-backup-summary"
 """The response header of a backup that holds its ``backup.Summary`` as JSON."""
@@ -136,9 +136,9 @@ class BackupSchedule:
             if self._last_saved_s and abs(self._now_ms() / 1000 - self._last_saved_s) < self.interval_s:
                 await asyncio.sleep(self.interval_s - self.age_s)
             elif not self._node.status().ready:
-                await asyncio.sleep(READY_POLL_SECONDS)
+                await asyncio.sleep(READY_POLL_S)
             elif not await self.save():
-                await asyncio.sleep(RETRY_SECONDS)
+                await asyncio.sleep(RETRY_S)
 
     async def save(self) -> bool:
         """Write a backup now, and return whether that succeeded."""

@@ -16,7 +16,7 @@ from artemis.api.service.findings import HealthFinding
 from artemis.cluster.settings import DEFAULT_SETTINGS, stored_settings
 from artemis.consensus.node import ConsensusNode
 
-POLL_SECONDS = 2.0
+POLL_S = 2.0
 
 MemberSettings = Mapping[str, Mapping[str, int] | None]
 """What each member sets. None if that is unknown, because it is down or runs version 0.9.0."""
@@ -76,7 +76,7 @@ class SettingsJob:
     async def run(self) -> None:
         node = self._node
         while True:
-            await asyncio.sleep(periodic_delay(POLL_SECONDS))
+            await asyncio.sleep(periodic_delay(POLL_S))
             status = node.status()
             if status.ready:
                 node.announce_again(

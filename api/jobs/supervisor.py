@@ -18,18 +18,18 @@ from artemis.common.backoff import ExponentialBackoff
 
 logger = logging.getLogger(__name__)
 
-BACKOFF_SECONDS_MIN = 0.25
-BACKOFF_SECONDS_MAX = 10.0
-STABLE_SECONDS = 5.0
+BACKOFF_S_MIN = 0.25
+BACKOFF_S_MAX = 10.0
+STABLE_S = 5.0
 """Uptime after which the backoff starts again from its minimum."""
-TICK_SECONDS = 1.0
+TICK_S = 1.0
 SILENT_TICKS_MAX = 10
 """A child is restarted after this many ticks without a message.
 
 Counting ticks instead of time keeps a stall of the node itself from counting against the child.
 """
 START_TICKS_MAX = 60
-REPORTED_SECONDS = 300.0
+REPORTED_S = 300.0
 """How long a failure is reported after the restart.
 
 Otherwise a crash loop would go unnoticed, because the process is up most of the time.
@@ -55,8 +55,8 @@ class ChildState:
     """The time of the last failure, on the monotonic clock, which the processes of a node share."""
 
     def recent_failure(self) -> str | None:
-        """Describe the last failure, unless it is older than ``REPORTED_SECONDS``."""
-        if self.last_failure is None or time.monotonic() - self.failed_at >= REPORTED_SECONDS:
+        """Describe the last failure, unless it is older than ``REPORTED_S``."""
+        if self.last_failure is None or time.monotonic() - self.failed_at >= REPORTED_S:
             return None
         state = "is down" if self.problem else "was restarted"
         return f"the {self.name} process {state}, because {self.last_failure} (failure {self.failures}); see the log"
@@ -119,7 +119,7 @@ class ChildProcess(ChildState):
 
     async def _abort_when_silent(self, writer: asyncio.StreamWriter) -> None:
         while self._ticks_left > 0:
-            await asyncio.sleep(TICK_SECONDS)
+            await asyncio.sleep(TICK_S)
             self._ticks_left -= 1
         writer.transport.abort()
 
@@ -142,10 +142,10 @@ class ChildProcess(ChildState):
         ``session`` calls ``spawn`` and talks to the process for as long as it is usable. It returns what went wrong, or
         None for a planned restart. The process is then killed.
         """
-        backoff = ExponentialBackoff(BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX)
+        backoff = ExponentialBackoff(BACKOFF_S_MIN, BACKOFF_S_MAX)
         while True:
             failure = await self._run_once(session)
-            if failure is None or (self._up_since and time.monotonic() - self._up_since >= STABLE_SECONDS):
+            if failure is None or (self._up_since and time.monotonic() - self._up_since >= STABLE_S):
                 backoff.reset()
             delay_s = backoff.next_delay_s()
             self._up_since = None

@@ -14,7 +14,7 @@ from typing import TypeVar, TypeVarTuple
 Args = TypeVarTuple("Args")
 T = TypeVar("T")
 
-CALL_SECONDS = 5.0
+CALL_S = 5.0
 
 
 class Usage:
@@ -56,7 +56,7 @@ class Processes:
         return Usage()
 
     def in_consensus(
-        self, name: str, function: Callable[[*Args], Awaitable[T]], timeout_s: float = CALL_SECONDS
+        self, name: str, function: Callable[[*Args], Awaitable[T]], timeout_s: float = CALL_S
     ) -> Callable[[*Args], Awaitable[T]]:
         """Return a function that runs ``function`` in the consensus process, where the background jobs are.
 

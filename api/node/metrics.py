@@ -267,7 +267,7 @@ def child_process_metrics(children: Sequence[ChildState]) -> Iterator[Metric]:
 def check_metrics(node: ReplicatedRegistry, job: CheckJob) -> Iterator[Metric]:
     """The health checks of the cluster, and this node's share of probing them."""
     checks = GaugeMetricFamily("artemis_checks", "Health checks in the registry, by verdict.", labels=("verdict",))
-    yield _labelled(checks, node.registry.health.table.verdict_counts.items())
+    yield _labelled(checks, node.registry.checks.table.verdict_counts.items())
     delay_text = "How long the most overdue probe of this node has been waiting to start."
     yield from _gauges(
         ("artemis_check_probers", "Members that probe health checks.", len(job.probers)),

@@ -27,8 +27,8 @@ from artemis.model import Member
 
 logger = logging.getLogger(__name__)
 
-CERTIFICATE_POLL_SECONDS = 60.0
-SECRET_POLL_SECONDS = 10.0
+CERTIFICATE_POLL_S = 60.0
+SECRET_POLL_S = 10.0
 
 
 class Reloader:
@@ -106,7 +106,7 @@ class Reloader:
     async def watch_certificates(self) -> None:
         """Poll the certificate files for changes, until cancelled."""
         while self._certificates is not None:
-            await asyncio.sleep(CERTIFICATE_POLL_SECONDS)
+            await asyncio.sleep(CERTIFICATE_POLL_S)
             async with self._lock:
                 await _log_failure(asyncio.to_thread(self._reload_certificates, self._live.config))
                 await self._update_workers()
@@ -115,7 +115,7 @@ class Reloader:
         """Poll the secret files for changes, until cancelled."""
         await self._attached.wait()
         while True:
-            await asyncio.sleep(SECRET_POLL_SECONDS)
+            await asyncio.sleep(SECRET_POLL_S)
             async with self._lock:
                 if self._live.config.secret_file:
                     await _log_failure(self._rotate_secrets())

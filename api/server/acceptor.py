@@ -36,7 +36,7 @@ WAITING_MAX: Final = 4_096
 """Maximum number of connections that wait for admission. Each holds a file descriptor, so they also count towards
 ``connections_max``."""
 KERNEL_BACKLOG: Final = 2048
-SILENT_SECONDS: Final = 1
+SILENT_S: Final = 1
 """How long Linux delays the accept of a connection that has sent nothing (``TCP_DEFER_ACCEPT``).
 
 Without the delay, hundreds of silent connections would be admitted at once, because admitting them is cheap. Their
@@ -79,7 +79,7 @@ class Acceptor:
         self._timer: asyncio.TimerHandle | None = None
         listener.setblocking(False)
         if sys.platform == "linux":
-            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, SILENT_SECONDS)
+            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, SILENT_S)
         self._accept()
 
     def close(self) -> None:

@@ -39,7 +39,7 @@ from artemis.api.server.header_cache import ParsedHeaderCache
 from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.request_age import RequestAgeTracker
 from artemis.api.server.slow_clients import SlowClientMonitor
-from artemis.api.server.socket_protocol import MESSAGE_BYTES_MAX, PING_SECONDS, PONG_SECONDS, SocketProtocol
+from artemis.api.server.socket_protocol import MESSAGE_BYTES_MAX, PING_S, PONG_S, SocketProtocol
 from artemis.api.server.statuses import TLS_REQUIRED
 from artemis.consensus.status import REMOVED
 from artemis.consensus.tls.certificates import Certificates
@@ -348,8 +348,8 @@ def uvicorn_config(
         http=HttpProtocol,
         ws=SocketProtocol,
         ws_max_size=MESSAGE_BYTES_MAX,
-        ws_ping_interval=PING_SECONDS,
-        ws_ping_timeout=PONG_SECONDS,
+        ws_ping_interval=PING_S,
+        ws_ping_timeout=PONG_S,
         # A compression window takes more memory than the rest of a socket, and frames could not be shared.
         ws_per_message_deflate=False,
         lifespan="off",

@@ -6,7 +6,7 @@ after it was sent, or never: the timeout starts when the request can have arrive
 
 ``RequestAgeTracker`` maintains ``read_to``: every byte that arrived before that time has been read, so whatever is read
 now arrived later. A *mark* is a timestamp that becomes ``read_to`` once it is confirmed. A *gap* is an interval of more
-than ``GAP_SECONDS`` between confirmed marks. Proof of the invariant, for a mark taken at m and confirmed at t:
+than ``GAP_S`` between confirmed marks. Proof of the invariant, for a mark taken at m and confirmed at t:
 
 - ``tick`` runs in a timer, or early in a quiet loop, and ``_mark`` in the ready queue. A mark is confirmed two
   iterations later, or by the next timer. The event loop polls all sockets in between, so what was in the buffer of an
@@ -22,7 +22,7 @@ buffers here were full. So all gaps since its first byte count. Without a gap th
 slow upload does not use up the timeout.
 
 Known limits: data that the network delayed looks new, because only the client's kernel knows its age. So does a
-pipelined request that arrived while an earlier one kept reading paused. Gaps of up to ``GAP_SECONDS`` do not count.
+pipelined request that arrived while an earlier one kept reading paused. Gaps of up to ``GAP_S`` do not count.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _CLOCK_ID: Final[int | None] = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CL
 CLOCK: Final[Callable[[], float]] = time.monotonic if _CLOCK_ID is None else partial(time.clock_gettime, _CLOCK_ID)
 """A monotonic clock that also counts the time in which the host is suspended, if the system has one."""
 
-GAP_SECONDS: Final = 0.13
+GAP_S: Final = 0.13
 """The normal time between confirmed marks: an interval of the ``StallMonitor`` and some work."""
 
 ELAPSED: Final = "artemis.elapsed"
@@ -92,7 +92,7 @@ class RequestAgeTracker:
 
     def _mark(self, call_soon: CallSoon) -> None:
         now = self._marked_at = self._clock()
-        if now - self._read_to <= GAP_SECONDS:
+        if now - self._read_to <= GAP_S:
             # Defer twice, because asyncio runs already queued callbacks before the I/O callbacks of the same iteration.
             call_soon(partial(call_soon, partial(self._confirm, now)))
 
@@ -100,7 +100,7 @@ class RequestAgeTracker:
         if marked_at != self._marked_at:
             return
         gap = marked_at - self._read_to
-        if gap > GAP_SECONDS:
+        if gap > GAP_S:
             self.gaps += gap
         if not self.backlogged:
             self.accepted_to = marked_at
@@ -114,7 +114,7 @@ class RequestAgeTracker:
     def stalled_s(self, now: float) -> float:
         """How long the data that is read at ``now`` from an idle connection may have waited for a stalled loop."""
         gap = now - self._read_to
-        return gap if gap > GAP_SECONDS else 0.0
+        return gap if gap > GAP_S else 0.0
 
     def now(self) -> float:
         """The current time on this tracker's clock."""
@@ -126,7 +126,7 @@ class RequestAgeTracker:
         ``opened_at``: the value of ``now`` when the loop began to read the connection. ``made_after``: the value of
         ``accepted_to`` when the connection was accepted. The first request may have been waiting since that time.
         """
-        if opened_at < self._read_to or self._clock() - made_after <= GAP_SECONDS:
+        if opened_at < self._read_to or self._clock() - made_after <= GAP_S:
             return self.gaps
         return self.gaps - (self._read_to - made_after)
 
@@ -134,7 +134,7 @@ class RequestAgeTracker:
         """Return a function that gives the seconds since a request was sent. Call this at its last byte."""
         now = self._clock()
         gap = now - self._read_to
-        age = self.gaps - token + (gap if gap > GAP_SECONDS else 0.0)
+        age = self.gaps - token + (gap if gap > GAP_S else 0.0)
         return partial(self._since, now - age)
 
     def _since(self, sent_at: float) -> float:

@@ -2,7 +2,7 @@
 
 uvicorn waits forever for the rest of a request, and a client whose machine has vanished never closes its connection:
 ``connections_max`` such clients would block a node. So a request must arrive within one to two times
-``RECEIVE_SECONDS``, however steadily its bytes trickle in. That includes the first request of a new connection. All
+``RECEIVE_S``, however steadily its bytes trickle in. That includes the first request of a new connection. All
 connections are checked periodically, so requests need no timer.
 
 An unread response stays in memory, and a closing transport waits until it is written. Such a connection is aborted when
@@ -20,7 +20,7 @@ from uvicorn.protocols.http.httptools_impl import RequestResponseCycle
 
 from artemis.api.server.http_protocol import HttpProtocol
 
-RECEIVE_SECONDS = 30.0
+RECEIVE_S = 30.0
 
 
 class SlowClientMonitor:
@@ -35,8 +35,8 @@ class SlowClientMonitor:
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Check the connections every ``RECEIVE_SECONDS``."""
-        self._timer = loop.call_later(RECEIVE_SECONDS, self._check, loop)
+        """Check the connections every ``RECEIVE_S``."""
+        self._timer = loop.call_later(RECEIVE_S, self._check, loop)
 
     def stop(self) -> None:
         """Stop checking."""

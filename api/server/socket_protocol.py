@@ -3,7 +3,7 @@
 *Shared frames.* A server does not mask its frames, so a message to 5,000 sockets is encoded once.
 
 *Bounded closing.* A transport that is told to close first waits until its buffer is written, which may be never. Here
-it is aborted after ``CLOSE_SECONDS``.
+it is aborted after ``CLOSE_S``.
 
 *Bounded memory.* Unread output and unfinished messages of a client count towards ``held_bytes_max``.
 
@@ -34,14 +34,14 @@ from artemis.api.load.grid import on_grid
 from artemis.api.server.config import ServerConfig
 from artemis.api.server.extensions import SOCKET
 from artemis.api.server.request_age import CERTIFICATE, ELAPSED
-from artemis.api.service.discovery.feed import GRID_SECONDS
+from artemis.api.service.discovery.feed import GRID_S
 from artemis.consensus.transport.tls import names_of
 
 MESSAGE_BYTES_MAX = 1024 * 1024
 """Limit for a message of a client."""
-PING_SECONDS = 30.0
-PONG_SECONDS = 30.0
-CLOSE_SECONDS = 2.0
+PING_S = 30.0
+PONG_S = 30.0
+CLOSE_S = 2.0
 """Time for a client to read the rest and respond to a close frame before it is disconnected."""
 WRITE_BUFFER_BYTES = 64 * 1024
 """Unsent bytes of a socket beyond which senders wait."""
@@ -74,7 +74,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.close_timeout = CLOSE_SECONDS
+        self.close_timeout = CLOSE_S
         self._abort_timer: asyncio.TimerHandle | None = None
         self._unparsed = b""
         """Bytes read but not parsed. While there are any, reading is paused."""
@@ -258,7 +258,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
     def schedule_ping(self) -> None:
         assert self.ping_interval is not None
         delay = max(0.0, self.ping_interval * self.stretch - self.last_ping_rtt)
-        self.ping_timer = self.loop.call_at(on_grid(self.loop.time() + delay, GRID_SECONDS), self.send_keepalive_ping)
+        self.ping_timer = self.loop.call_at(on_grid(self.loop.time() + delay, GRID_S), self.send_keepalive_ping)
 
     def handle_pong(self, event: Frame) -> None:
         if self._pong is None or bytes(event.data) != ROUND_TRIP:
@@ -294,7 +294,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
     def _abort_later(self) -> None:
         if self._abort_timer is None and not self.disconnected:
             # The extra 0.5 s lets uvicorn's own close timeout fire first.
-            self._abort_timer = self.loop.call_later(CLOSE_SECONDS + 0.5, self.transport.abort)
+            self._abort_timer = self.loop.call_later(CLOSE_S + 0.5, self.transport.abort)
 
     def ask_to_move(self, url: str | None) -> bool:
         """Close a resumable socket, so that its client continues at another node (``mover.Movable``)."""

@@ -25,7 +25,7 @@ SYNC_MS_MAX = 2_000
 ROUND_TRIP_MS_MAX = 2_200
 """The slowest acceptable round trip between members.
 
-A member needs two round trips to bound its staleness, so on a slower link it may exceed ``BEHIND_SECONDS`` and count as
+A member needs two round trips to bound its staleness, so on a slower link it may exceed ``BEHIND_S`` and count as
 lagging.
 """
 CERTIFICATE_WARNING_S = 14 * 86_400

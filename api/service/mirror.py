@@ -1,6 +1,6 @@
 """Reads and writes for programs that mirror another registry, such as ``artemis bridge`` and the Kubernetes sync.
 
-They need three things that applications do not: reading and writing native registrations (the Eureka or Consul data of
+They need three things that applications do not: reading and writing foreign registrations (the Eureka or Consul data of
 an instance), conditional writes that never touch another client's instance, and writes that fail once another replica
 of the program has taken over their lock.
 """
@@ -35,7 +35,7 @@ from artemis.checks.commands import CheckedRegistration, RegisterChecked
 from artemis.consul.registrations import PROTOCOL as CONSUL
 from artemis.coordination.commands import HoldsLock
 from artemis.errors import InvalidInput
-from artemis.model import Instance, InstanceKey, NativeRegistration, Record, canonical, encode_instance
+from artemis.model import ForeignRegistration, Instance, InstanceKey, Record, canonical, encode_instance
 from artemis.outcomes import FullShare, Refused, Registered, Transacted
 from artemis.part import Command, Plan, Precondition
 from artemis.registry import Registry
@@ -44,7 +44,7 @@ from artemis.transactions import Transaction
 
 ITEMS_MAX = 500
 POLICY = WritePolicy()
-NATIVE_POLICY = WritePolicy(placement="zone-if-given")
+FOREIGN_POLICY = WritePolicy(placement="zone-if-given")
 """Eureka and Consul registrations rarely name a zone."""
 
 
@@ -52,7 +52,7 @@ class MirroredRecord(NamedTuple):
     record: Record
     state: State
     gets_traffic: bool
-    native: NativeRegistration | None
+    foreign: ForeignRegistration | None
 
 
 class Change(Struct, frozen=True):
@@ -62,7 +62,7 @@ class Change(Struct, frozen=True):
     expected_epoch: int | None
     """The lease epoch that the stored instance must have. 0: the instance must not exist. None: no condition."""
     ttl_ms: int | None = None
-    native: NativeRegistration | None = None
+    foreign: ForeignRegistration | None = None
 
 
 class ChangeResult(NamedTuple):
@@ -121,7 +121,7 @@ class MirrorService:
             if table is not None and (record := table.service.find(listed.key)) is not None:
                 state = table.state(record, record.instance)
                 gets_traffic = state.is_serving and not table.excludes(record)
-                rows.append(MirroredRecord(record, state, gets_traffic, _public_native(record)))
+                rows.append(MirroredRecord(record, state, gets_traffic, _public_foreign(record)))
             await slicer.spend(1 + listed.size // INSTANCE_BYTES)
         return rows, cursor
 
@@ -146,7 +146,7 @@ class MirrorService:
         validated, slicer = [], Slicer(HEAVY_BATCH_SIZE)
         for change in changes:
             validated.append(self._validate(call, change))
-            await slicer.spend(1 + (change.native.size // INSTANCE_BYTES if change.native else 0))
+            await slicer.spend(1 + (change.foreign.size // INSTANCE_BYTES if change.foreign else 0))
 
         async def attempt() -> tuple[list[ChangeResult] | None, int]:
             # Conflicts are reported from the local state without going through the log, so that state must be current.
@@ -213,30 +213,30 @@ class MirrorService:
 
     def _validate(self, call: CallContext, change: Change) -> CheckedRegistration | InstanceKey | str:
         """Return the registration, the key to remove, or why the change is rejected."""
-        validator, instance, native = self._validator, change.instance, change.native
+        validator, instance, foreign = self._validator, change.instance, change.foreign
         spec = InstanceSpec(**asdict(instance), lease_ttl_ms=change.ttl_ms)
         is_removal = change.ttl_ms is None
-        policy = NATIVE_POLICY if is_removal or (native and native.protocol != COPY_PROTOCOL) else POLICY
+        policy = FOREIGN_POLICY if is_removal or (foreign and foreign.protocol != COPY_PROTOCOL) else POLICY
         # Check the size here, because the state machine would refuse the whole command for one oversized instance.
         most = validator.instance_bytes_max
-        if not is_removal and max(len(encode_instance(instance)), native.size if native else 0) > most:
+        if not is_removal and max(len(encode_instance(instance)), foreign.size if foreign else 0) > most:
             return f"instance: must not exceed quota_instance_bytes = {most}"
         if failure := validator.check(spec, policy, call.principal, stores=not is_removal):
             return failure.message
         if is_removal:
             return instance.key
-        if native is not None and (problem := self._native_problem(call, instance, native)):
+        if foreign is not None and (problem := self._foreign_problem(call, instance, foreign)):
             return f"native: {problem}"
-        checked = validator.checked_registration(spec, policy, call.principal, Extras(native=native))
+        checked = validator.checked_registration(spec, policy, call.principal, Extras(foreign=foreign))
         return checked.message if isinstance(checked, ItemFailure) else checked
 
-    def _native_problem(self, call: CallContext, instance: Instance, native: NativeRegistration) -> str | None:
-        """Why the views of its protocol could not show a native registration, or the token may not write it."""
-        if native.protocol == COPY_PROTOCOL:
-            return "must have no data" if native.data else None
-        if native.protocol == eureka.PROTOCOL:
+    def _foreign_problem(self, call: CallContext, instance: Instance, foreign: ForeignRegistration) -> str | None:
+        """Why the views of its protocol could not show a foreign registration, or the token may not write it."""
+        if foreign.protocol == COPY_PROTOCOL:
+            return "must have no data" if foreign.data else None
+        if foreign.protocol == eureka.PROTOCOL:
             try:
-                fields = msgspec.json.decode(native.data, type=eureka.EurekaFields)
+                fields = msgspec.json.decode(foreign.data, type=eureka.EurekaFields)
             except (msgspec.DecodeError, RecursionError, ValueError) as exc:
                 return f"is not a Eureka registration: {str(exc)[:200]}"
             center = fields.data_center_info
@@ -244,14 +244,14 @@ class MirrorService:
                 return "must be complete, without an override, and with a data center that Eureka clients know"
             addresses = f"{fields.vip_address or ''},{fields.secure_vip_address or ''}"
             return self._validator.address_denial(call.principal, addresses)
-        if native.protocol == CONSUL:
-            return _consul_problem(instance, native)
+        if foreign.protocol == CONSUL:
+            return _consul_problem(instance, foreign)
         return f"protocol must be {eureka.PROTOCOL}, {CONSUL} or {COPY_PROTOCOL}"
 
 
-def _consul_problem(instance: Instance, native: NativeRegistration) -> str | None:
+def _consul_problem(instance: Instance, foreign: ForeignRegistration) -> str | None:
     try:
-        registration = consul.decode(native)
+        registration = consul.decode(foreign)
     except RecursionError:
         registration = None
     if registration is None or registration.service is None:
@@ -265,11 +265,11 @@ def _consul_problem(instance: Instance, native: NativeRegistration) -> str | Non
     return None
 
 
-def _public_native(record: Record) -> NativeRegistration | None:
+def _public_foreign(record: Record) -> ForeignRegistration | None:
     """The Eureka or Consul registration of a record, with the status of checks but not their secrets or output."""
     if (fields := eureka.stored_fields(record)) is not None:
-        return record.native or fields.to_native()
-    if (registration := consul.decode(record.native)) is None:
+        return record.foreign or fields.to_foreign()
+    if (registration := consul.decode(record.foreign)) is None:
         return None
     running = () if record.health is None else record.health.checks
     statuses = {canonical(each.name): consul.STATUS_OF[each.verdict] for each in running}

@@ -1,9 +1,9 @@
 """Heartbeat pacing: decides when a node proposes its waiting heartbeats.
 
 A commit costs far more than the renewal in it, and a fleet sends too few heartbeats per second to share commits by
-chance. So each heartbeat has a *patience*, the longest time for which it may be delayed, and the rule is:
+chance. So each heartbeat has a *maximum delay*, the longest time for which it may be delayed, and the rule is:
 
-    A heartbeat is due once the time since the node's last proposal of heartbeats reaches its patience. All waiting
+    A heartbeat is due once the time since the node's last proposal of heartbeats reaches its maximum delay. All waiting
     heartbeats are then proposed with it.
 
 A heartbeat at a quiet node is therefore proposed at once. The response always follows the commit. The results of TTL
@@ -14,9 +14,9 @@ If a beat comes early enough before a heartbeat is due, the node proposes at the
 *linger* at the leader for those of the other nodes. A node whose clock differs merely gets an entry of its own.
 Responses announce the beat, so that clients can renew just before one and hardly wait.
 
-Clients that send back to back have no patience, so they share commits by group commit instead: a heartbeat that is due
-waits briefly for the commit in flight, and then for the clients of that commit to return with their next heartbeats.
-Without the second wait, the clients would form two groups with alternating commits.
+Clients that send back to back may not be delayed, so they share commits by group commit instead: a heartbeat that is
+due waits briefly for the commit in flight, and then for the clients of that commit to return with their next
+heartbeats. Without the second wait, the clients would form two groups with alternating commits.
 
 A heartbeat normally waits in its request handler. One that repeats an earlier request takes a fast path without a
 handler (``http/repeats.py``, ``Pacer.defer``).
@@ -31,10 +31,10 @@ from math import inf
 
 from artemis.api.load.queue import ITEMS_PER_STEP
 
-PATIENCE_S_MAX = 0.4
+DELAY_S_MAX = 0.4
 BEAT_MS = 380
 LINGER_S = 0.015
-"""How long after a beat the leader waits for the other nodes. A beat and this wait fit into ``PATIENCE_S_MAX``."""
+"""How long after a beat the leader waits for the other nodes. A beat and this wait fit into ``DELAY_S_MAX``."""
 LEAD_MS = 20
 """How long before a beat clients should arrive at the latest. It covers their timers and the jitter of the network."""
 GROUP_INTERVAL_MS = 4
@@ -52,14 +52,14 @@ RETURNING_CLIENTS_MAX = 64
 the node other clients to serve while a commit is in flight."""
 
 
-def patience_s(idle_s: float, timeout_ms: int, expires_in_ms: int) -> float:
+def max_delay_s(idle_s: float, timeout_ms: int, expires_in_ms: int) -> float:
     """How long a heartbeat may be delayed. ``expires_in_ms``: the time until its lease or TTL check expires.
 
     It is at most a tenth of ``idle_s``, the time for which its connection was idle. So a client that sends one request
     after the other, such as an agent with thousands of instances, is not slowed down.
     """
     spare_s = (expires_in_ms - EXPIRY_MARGIN_MS) / 1000
-    return max(0.0, min(PATIENCE_S_MAX, idle_s / 10, spare_s / 10, timeout_ms / 1000 / 4))
+    return max(0.0, min(DELAY_S_MAX, idle_s / 10, spare_s / 10, timeout_ms / 1000 / 4))
 
 
 class Pacer:
@@ -73,8 +73,8 @@ class Pacer:
         self._join_deferred: Callable[[], None] | None = None
         self._count = 0
         """The number of waiting heartbeats."""
-        self._patience = inf
-        """The smallest patience among the waiting heartbeats."""
+        self._max_delay = inf
+        """The smallest maximum delay among the waiting heartbeats."""
         self._hold_until = inf
         """The latest time until which heartbeats wait for the commit in flight and for its clients to return."""
         self._due_at = inf
@@ -91,21 +91,21 @@ class Pacer:
         """The number of clients that sent back to back during the last commit, and are expected to send again."""
         self._in_flight: set[asyncio.Task[None]] = set()
 
-    def schedule(self, patience: float, timeout_ms: int, loop: asyncio.AbstractEventLoop) -> None:
+    def schedule(self, max_delay: float, timeout_ms: int, loop: asyncio.AbstractEventLoop) -> None:
         """Record that a heartbeat waits in its handler."""
         self._count += 1
-        self._patience = min(self._patience, patience)
+        self._max_delay = min(self._max_delay, max_delay)
         self._hold_until = min(self._hold_until, loop.time() + min(COMMIT_WAIT_S_MAX, timeout_ms / 1000 / 10))
         self._set_timer(loop)
 
-    def defer(self, join: Callable[[], None], patience: float, loop: asyncio.AbstractEventLoop) -> None:
+    def defer(self, join: Callable[[], None], max_delay: float, loop: asyncio.AbstractEventLoop) -> None:
         """Record that a heartbeat waits without a handler.
 
         ``join`` is called just before the proposal, to add all such heartbeats to the batch.
         """
         self._join_deferred = join
-        if patience < self._patience:
-            self._patience = patience
+        if max_delay < self._max_delay:
+            self._max_delay = max_delay
             self._set_timer(loop)
 
     def announce(self, age_s: float) -> int:
@@ -123,7 +123,7 @@ class Pacer:
     def _set_timer(self, loop: asyncio.AbstractEventLoop) -> None:
         """Move the next proposal forward if the waiting heartbeats require that. It is never postponed."""
         now = loop.time()
-        due_at = self._proposed_at + self._patience
+        due_at = self._proposed_at + self._max_delay
         may_linger_until = -inf
         if now < due_at < inf:
             beat_at = now + (BEAT_MS - self._now_ms() % BEAT_MS) / 1000
@@ -153,7 +153,7 @@ class Pacer:
         self._in_flight.add(loop.create_task(self._propose(loop), context=Context()))
 
     async def _propose(self, loop: asyncio.AbstractEventLoop) -> None:
-        is_back_to_back = self._patience < RETURN_WAIT_S_MAX
+        is_back_to_back = self._max_delay < RETURN_WAIT_S_MAX
         proposed = self._count
         try:
             join = self._join_deferred
@@ -161,12 +161,12 @@ class Pacer:
             if join is not None:
                 join()
             now = loop.time()
-            # A heartbeat with less patience may have joined since the timer was set.
-            self._lingers_until = min(self._may_linger_until, self._proposed_at + self._patience)
+            # A heartbeat with a shorter maximum delay may have joined since the timer was set.
+            self._lingers_until = min(self._may_linger_until, self._proposed_at + self._max_delay)
             # Heartbeats that arrive from now on wait for the next proposal.
             self._proposed_at = now
             self._count = self._announced = 0
-            self._due_at = self._patience = self._hold_until = inf
+            self._due_at = self._max_delay = self._hold_until = inf
             await self._propose_waiting(int(1000 * max(0.0, self._lingers_until - now)))
         finally:
             self._in_flight.discard(asyncio.current_task(loop))

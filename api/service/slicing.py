@@ -40,8 +40,8 @@ def weight(row: object) -> int:
     """The work that a row causes, in units of one ordinary row."""
     if not isinstance(row, (Record, InstanceChange)):
         return 1
-    native = row.native
-    return 1 + (len(row.encoded) if native is None else len(row.encoded) + len(native.data)) // INSTANCE_BYTES
+    foreign = row.foreign
+    return 1 + (len(row.encoded) if foreign is None else len(row.encoded) + len(foreign.data)) // INSTANCE_BYTES
 
 
 def total_weight(records: Sequence[Record]) -> int:

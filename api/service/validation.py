@@ -28,7 +28,7 @@ from artemis.catalog.commands import Quota
 from artemis.checks.commands import CheckedRegistration
 from artemis.checks.definitions import INSTANCE_CHECKS_MAX, CheckDefinition
 from artemis.errors import InvalidInput
-from artemis.model import Instance, NativeRegistration, canonical
+from artemis.model import ForeignRegistration, Instance, canonical
 from artemis.outcomes import Conflict
 
 Expected = Annotated[int, Meta(ge=0, le=INT64_MAX)] | None
@@ -92,7 +92,7 @@ class Extras(Struct, frozen=True):
     """What a protocol adds to a registration, beyond what the client of the HTTP API can send."""
 
     checks: Sequence[CheckDefinition] = ()
-    native: NativeRegistration | None = None
+    foreign: ForeignRegistration | None = None
     keep_listed: bool = True
     """If the instance is already listed at the same address, its new checks start as ``passing``."""
 
@@ -294,7 +294,7 @@ class WriteValidator:
             return _invalid_check(spec, exc.field, exc.rule)
         if spec.permanent and not checks and (denial := self.unchecked_denial(principal, instance, policy)):
             return ItemFailure(spec, "forbidden", denial)
-        return CheckedRegistration(instance, ttl_ms, checks, extras.native, extras.keep_listed)
+        return CheckedRegistration(instance, ttl_ms, checks, extras.foreign, extras.keep_listed)
 
     def unchecked_denial(self, principal: Principal | None, instance: Instance, policy: WritePolicy) -> str | None:
         """Why ``principal`` may not leave a permanent instance without a check, or None if it may."""

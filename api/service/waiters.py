@@ -16,7 +16,7 @@ from typing import Generic, TypeVar
 from artemis.api.load.queue import ITEMS_PER_STEP, Account, WorkQueue
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 
-TIMER_SECONDS = 0.001
+TIMER_S = 0.001
 """Precision of the event loop's timers."""
 
 Topic = TypeVar("Topic", bound=Hashable)

@@ -214,7 +214,7 @@ class _TokenLedger(Ledger):
         self.exists: dict[str, bool] = {}
 
     def refusal(self, plan: Plan, state: State) -> RefusalReason | None:
-        tokens = state.part(Auth).tokens
+        tokens = state.part(Access).tokens
         added = sum(exists - (tokens.get(token_id) is not None) for token_id, exists in self.exists.items())
         return "quota" if added > 0 and len(tokens) + added > TOKENS_MAX else None
 
@@ -239,7 +239,7 @@ class Tokens:
         return self._by_id.get(token_id)
 
 
-class Auth(Part):
+class Access(Part):
     """The part that holds the tokens."""
 
     name = "auth"

@@ -22,9 +22,9 @@ from msgspec.structs import replace
 
 from artemis import formats
 from artemis.access.issuers import Issuers
-from artemis.access.tokens import Auth
+from artemis.access.tokens import Access
 from artemis.catalog.part import Catalog
-from artemis.checks.part import Health
+from artemis.checks.part import HealthChecks
 from artemis.coordination.primaries import Primaries
 from artemis.keys.part import Keys
 from artemis.model import InstanceKey
@@ -32,7 +32,7 @@ from artemis.outcomes import Configured, RefusalReason
 from artemis.part import Command, Ledger, Part, Plan, Precondition, Section, SectionReader, State
 from artemis.regions.failover import Failover
 from artemis.teams.part import Teams
-from artemis.traffic.part import Management
+from artemis.traffic.part import Traffic
 from artemis.traffic.routing import ScopedName
 
 # These bounds are part of the log format.
@@ -145,10 +145,10 @@ def version_of(ref: ObjectRef, state: State) -> bytes:
     match ref.kind:
         case "instance":
             if (record := state.part(Catalog).find_own(ref.instance_key)) is not None:
-                # Every registration gets a new lease id. Only the checks and ``native`` are edited in place.
-                content = record.lease_id, state.part(Health).definitions_of(record), record.native
+                # Every registration gets a new lease id. Only the checks and ``foreign`` are edited in place.
+                content = record.lease_id, state.part(HealthChecks).definitions_of(record), record.foreign
         case "rule":
-            rule = state.part(Management).routing.rules.get(ScopedName(ref.service_id, ref.name))
+            rule = state.part(Traffic).routing.rules.get(ScopedName(ref.service_id, ref.name))
             content = None if rule is None or rule.deleted else rule
         case "primary":
             election = state.part(Primaries).elections.get(ref.service_id)
@@ -165,7 +165,7 @@ def version_of(ref: ObjectRef, state: State) -> bytes:
                 content = replace(issuer, keys=() if issuer.source else issuer.keys, keys_at_ms=0, version=0)
         case "token":
             # Neither use nor a rotation counts as a change, which would keep a prune from revoking the token.
-            if (token := state.part(Auth).tokens.get(ref.name)) is not None:
+            if (token := state.part(Access).tokens.get(ref.name)) is not None:
                 content = replace(token.extended(), used_at_ms=0, digest=b"", former_secrets=(), rotated_by=None)
     return ABSENT if content is None else blake2b(_encoder.encode(content), digest_size=8).digest()
 

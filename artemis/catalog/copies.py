@@ -26,16 +26,16 @@ from artemis.model import (
     Cause,
     CheckStatus,
     FailoverRecord,
+    ForeignRegistration,
     ImportedRecord,
     Instance,
     InstanceHealth,
     InstanceKey,
-    NativeRegistration,
     Record,
     Verdict,
     canonical,
     encode_instance,
-    is_available,
+    is_serving,
     key_of,
 )
 from artemis.part import State
@@ -131,17 +131,17 @@ class Copies:
 
     # Changing records
 
-    def put_import(self, instance: Instance, encoded: bytes, native: NativeRegistration | None, state: State) -> None:
+    def put_import(self, instance: Instance, encoded: bytes, foreign: ForeignRegistration | None, state: State) -> None:
         """Store an instance whose ids name its region, unless an equal one is stored."""
         key = key_of(instance)
         index = self.index_of(key.service_id)
         replaced = index.find(key)
         if replaced is not None:
-            if replaced.encoded == encoded and replaced.native == native:
+            if replaced.encoded == encoded and replaced.foreign == foreign:
                 return
             self._count_import(replaced, index, -1)
         hidden = state.hides(instance, key)
-        record = self._store(ImportedRecord, key, encoded, native, replaced, None, state, hidden=hidden)
+        record = self._store(ImportedRecord, key, encoded, foreign, replaced, None, state, hidden=hidden)
         index.put(key, record, instance.service_id, replaced, hidden=hidden)
         self._count_import(record, index, 1)
         _notify(key, state)
@@ -182,21 +182,21 @@ class Copies:
 
     def put_failover(self, source: Record, instance: Instance, state: State) -> None:
         """Store ``instance`` as the failover record of the import ``source``, unless an equal one is stored."""
-        key, native = key_of(instance), source.native
+        key, foreign = key_of(instance), source.foreign
         if state.log_format >= formats.FAILOVER_WITHOUT_ROLE:
             # The primary of another region is not the primary of this service.
             instance = self._roles.present(key, without_election(instance))
         encoded = encode_instance(instance)
         replaced = self._local.find(key)
         if replaced is not None:
-            if replaced.encoded == encoded and replaced.native == native:
+            if replaced.encoded == encoded and replaced.foreign == foreign:
                 if replaced.health != source.health:
                     self._held.pop(key.service_id, None)
                     _set_checks(replaced, () if source.health is None else source.health.checks, self._local, state)
                 return
             self.count_failover(replaced, -1)
         cause: Cause | None = "failover" if replaced is None else None
-        record = self._store(FailoverRecord, key, encoded, native, replaced, cause, state, hidden=False)
+        record = self._store(FailoverRecord, key, encoded, foreign, replaced, cause, state, hidden=False)
         record.health = source.health
         # Keep the letter case of the local service's id, whatever case the other region uses.
         service = self._local.service(key.service_id)
@@ -217,7 +217,7 @@ class Copies:
         kind: type[Record],
         key: InstanceKey,
         encoded: bytes,
-        native: NativeRegistration | None,
+        foreign: ForeignRegistration | None,
         replaced: Record | None,
         cause: Cause | None,
         state: State,
@@ -228,7 +228,7 @@ class Copies:
         index, epoch = self.index_of(key.service_id), self._leases.next_id
         self._leases.next_id += 1
         place, revision = index.place_of(key), state.revision + 1
-        record = kind(encoded, place, key.instance_id, epoch, revision, 0, state.clock_ms, DEADLINE_MS_MAX, native)
+        record = kind(encoded, place, key.instance_id, epoch, revision, 0, state.clock_ms, DEADLINE_MS_MAX, foreign)
         if replaced is None or hidden == index.hides(replaced):
             _publish("new" if replaced is None else "change", record, cause, state, hidden=hidden)
         elif hidden:  # the instance moved into a zone or group that an operator has drained
@@ -256,7 +256,7 @@ class Copies:
         else:
             del self.by_epoch[record.lease_id]
         mark = mark_of(record)
-        if is_available(record.instance, pulled_out=index.hides(record)):
+        if is_serving(record.instance, pulled_out=index.hides(record)):
             add_count(self.up, record.service_id, sign)
             if mark == "held":
                 add_count(self.up_but_held, record.service_id, sign)

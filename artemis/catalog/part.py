@@ -1,7 +1,7 @@
 """The catalog: registered instances, their leases, and the changes that they cause.
 
 *Own* instances are registered in this cluster, not imported from another region. A *pull-out* is an operator's drain:
-it hides instances from lookups. A *native registration* is a registration in the format of the protocol that received
+it hides instances from lookups. A *foreign registration* is a registration in the format of the protocol that received
 it, such as Consul or Eureka. A record's *epoch* is its lease id.
 """
 
@@ -44,16 +44,16 @@ from artemis.model import (
     DEADLINE_MS_MAX,
     Cause,
     CheckStatus,
+    ForeignRegistration,
     Instance,
     InstanceHealth,
     InstanceKey,
-    NativeRegistration,
     NodeVerdict,
     Record,
     canonical,
     decode_instance,
     encode_instance,
-    is_available,
+    is_serving,
     key_of,
 )
 from artemis.outcomes import (
@@ -92,8 +92,8 @@ class InstanceLedger(Ledger):
     def __init__(self) -> None:
         self.sizes: dict[InstanceKey, int | None] = {}
         """The size that each instance ends up with, or None if it is removed."""
-        self.native_sizes: dict[InstanceKey, int] = {}
-        """For each instance, the bytes of its ``sizes`` entry that belong to its native registration."""
+        self.foreign_sizes: dict[InstanceKey, int] = {}
+        """For each instance, the bytes of its ``sizes`` entry that belong to its foreign registration."""
         self.instances: dict[InstanceKey, Instance] = {}
         """The instances that are registered."""
         self.checked: set[InstanceKey] = set()
@@ -107,7 +107,7 @@ class InstanceLedger(Ledger):
         for key, size in self.sizes.items():
             stored = catalog.find_own(key)
             stored_size = 0 if stored is None else stored.size
-            if size is not None and catalog.is_too_large(size, self.native_sizes.get(key, 0), stored, state):
+            if size is not None and catalog.is_too_large(size, self.foreign_sizes.get(key, 0), stored, state):
                 return "instance-size"
             added += (size is not None) - (stored is not None)
             growth += (size or 0) - stored_size
@@ -230,7 +230,7 @@ class Catalog(Part):
         ttl_ms: int | None,
         replaced: Record | None,
         state: State,
-        native: NativeRegistration | None = None,
+        foreign: ForeignRegistration | None = None,
         checks: tuple[CheckStatus, ...] = (),
     ) -> Record:
         """Store an instance with a new lease, or none if ``ttl_ms`` is None. ``replaced``: the record with its key."""
@@ -247,7 +247,7 @@ class Catalog(Part):
             if replaced.health is not None:
                 for part in state.observing_parts:
                     part.on_replace_checked(replaced)
-            if instance.status != "up" and not is_available(instance) and state.log_format >= formats.OUTAGES:
+            if instance.status != "up" and not is_serving(instance) and state.log_format >= formats.OUTAGES:
                 for part in state.serving_parts:
                     part.on_failing(replaced, state)
             self.serving.on_unlisted(replaced)
@@ -259,7 +259,7 @@ class Catalog(Part):
             instance = self.roles.present(key, instance)
             encoded = encode_instance(instance)
 
-        hidden = pulled_out = state.hides(instance, key) or (native is not None and native.drained)
+        hidden = pulled_out = state.hides(instance, key) or (foreign is not None and foreign.drained)
         health = None
         node_verdict = self.alarms.verdict_of(instance, key.service_id) if self.alarms else None
         if checks or node_verdict:
@@ -268,16 +268,16 @@ class Catalog(Part):
         was_hidden = replaced is not None and self.index.hidden_count > 0 and self.index.hides(replaced)
         publish = state.part(ChangeHistory).instance_changed
         if replaced is None:
-            revision = publish("new", key, encoded, None, hidden, state, native, health)
+            revision = publish("new", key, encoded, None, hidden, state, foreign, health)
         elif hidden == was_hidden:
             cause: Cause | None = None if _same_address(replaced.encoded, instance, encoded) else "replaced"
-            revision = publish("change", key, encoded, cause, hidden, state, native, health)
+            revision = publish("change", key, encoded, cause, hidden, state, foreign, health)
         elif hidden:  # the instance moved into a pulled-out zone, group or machine, or its checks restarted
             cause = "pulled-out" if pulled_out else "check-failed"
-            revision = publish("delete", key, replaced.encoded, cause, False, state, replaced.native, health)
+            revision = publish("delete", key, replaced.encoded, cause, False, state, replaced.foreign, health)
         else:
             cause = "check-passed" if replaced.failing else "brought-back"
-            revision = publish("new", key, encoded, cause, False, state, native, health)
+            revision = publish("new", key, encoded, cause, False, state, foreign, health)
 
         lease_id = leases.next_id
         leases.next_id = lease_id + 1
@@ -287,7 +287,7 @@ class Catalog(Part):
             ttl_ms, granted_ms, deadline_ms = table.times(ttl_ms, state.clock_ms)
         origin = origin_of(state.address) if state.log_format >= formats.ORIGINS else None
         record = Record(
-            encoded, place, instance_id, lease_id, revision, ttl_ms, granted_ms, deadline_ms, native, health, origin
+            encoded, place, instance_id, lease_id, revision, ttl_ms, granted_ms, deadline_ms, foreign, health, origin
         )
         if state.observer is not None:
             state.observer.registered(record)
@@ -323,7 +323,7 @@ class Catalog(Part):
             return
         kind: InstanceChangeType = "delete" if hidden else "new"
         publish = state.part(ChangeHistory).instance_changed
-        self.index.hide(record, publish(kind, key, record.encoded, cause, False, state, record.native), hidden=hidden)
+        self.index.hide(record, publish(kind, key, record.encoded, cause, False, state, record.foreign), hidden=hidden)
         if hidden:
             self.serving.on_unlisted(record)
         else:
@@ -340,10 +340,10 @@ class Catalog(Part):
         return self._amend(record, replace(record, health=health), _cause_of(record, health), state)
 
     def edit(
-        self, record: Record, checks: tuple[CheckStatus, ...], native: NativeRegistration | None, state: State
+        self, record: Record, checks: tuple[CheckStatus, ...], foreign: ForeignRegistration | None, state: State
     ) -> Record:
-        """Replace a record's checks and native registration, at a new revision. Its lease and epoch are unchanged."""
-        edited = replace(record, native=native, revision=state.revision + 1)
+        """Replace a record's checks and foreign registration, at a new revision. Its lease and epoch are unchanged."""
+        edited = replace(record, foreign=foreign, revision=state.revision + 1)
         pulled_out = self.is_pulled_out(record)
         if edited.drained != record.drained:
             pulled_out = edited.drained or state.hides(record.instance, record.key)
@@ -361,7 +361,7 @@ class Catalog(Part):
         updated = replace(record, encoded=encoded, revision=state.revision + 1)
         history, hidden = state.part(ChangeHistory), self.index.hides(record)
         if record.source == "own":
-            history.instance_changed("change", record.key, encoded, cause, hidden, state, record.native, record.health)
+            history.instance_changed("change", record.key, encoded, cause, hidden, state, record.foreign, record.health)
             self.leases.table.replace(updated)
             _count_edit(record, updated, state)
         else:
@@ -386,7 +386,7 @@ class Catalog(Part):
             for part in state.serving_parts:
                 part.on_failing(record, state)
         publish = state.part(ChangeHistory).instance_changed
-        revision = publish(kind, record.key, record.encoded, cause, unseen, state, amended.native, health)
+        revision = publish(kind, record.key, record.encoded, cause, unseen, state, amended.foreign, health)
         if health is not None and not health.checks and health.node is None:
             amended.health = None
         self.leases.table.replace(amended)
@@ -404,9 +404,9 @@ class Catalog(Part):
         """Whether a stored record is hidden regardless of its checks."""
         return self.index.hides(record) if record.health is None else record.health.pulled_out
 
-    def is_available(self, record: Record) -> bool:
+    def is_serving(self, record: Record) -> bool:
         """Whether lookups list a stored record, and its status lets it receive requests."""
-        return not self.index.hides(record) and is_available(record.instance)
+        return not self.index.hides(record) and is_serving(record.instance)
 
     def remove(self, record: Record, cause: Cause, state: State) -> None:
         """Remove a stored record and its lease."""
@@ -419,7 +419,7 @@ class Catalog(Part):
         self._derived_machines.compact(self.leases.table.by_id)
         key, hidden = record.key, self.index.hidden_count > 0 and self.index.hides(record)
         publish = state.part(ChangeHistory).instance_changed
-        revision = publish("delete", key, record.encoded, cause, hidden, state, record.native, record.health)
+        revision = publish("delete", key, record.encoded, cause, hidden, state, record.foreign, record.health)
         self.index.remove(key, record, revision)
         self.serving.on_unlisted(record)
         if state.accounts is not None:
@@ -569,7 +569,7 @@ class Catalog(Part):
             sizes = dict.fromkeys(step.keys)
         ledger.sizes.update(sizes)
         ledger.checked.difference_update(sizes)
-        ledger.native_sizes.update(dict.fromkeys(sizes, 0))
+        ledger.foreign_sizes.update(dict.fromkeys(sizes, 0))
         return "reserved" if self.any_reserved(sizes) else None
 
     def perform(self, step: Register | Renew | Unregister, state: State) -> Registered | Renewed | Unregistered:
@@ -583,26 +583,26 @@ class Catalog(Part):
 
     # The quota
 
-    def is_too_large(self, size: int, native_size: int, stored: Record | None, state: State) -> bool:
+    def is_too_large(self, size: int, foreign_size: int, stored: Record | None, state: State) -> bool:
         """Whether a record of ``size`` bytes exceeds both the per-instance quota and the size of the ``stored`` record.
 
-        A native registration repeats much of its instance. Since format 7 the quota applies to the instance and the
-        native registration separately, so a client can send as much through Consul or Eureka as through any other
+        A foreign registration repeats much of its instance. Since format 7 the quota applies to the instance and the
+        foreign registration separately, so a client can send as much through Consul or Eureka as through any other
         protocol.
         """
         most = self.quota.instance_bytes
-        if state.log_format < formats.SEPARATE_NATIVE_QUOTA:
+        if state.log_format < formats.SEPARATE_FOREIGN_QUOTA:
             return size > max(most, 0 if stored is None else stored.size)
         if stored is not None:
             most = max(most, len(stored.encoded), stored.size - len(stored.encoded))
-        return max(size - native_size, native_size) > most
+        return max(size - foreign_size, foreign_size) > most
 
     def over_quota(
-        self, command: Register, item_sizes: list[int], state: State, native_sizes: Sequence[int] = ()
+        self, command: Register, item_sizes: list[int], state: State, foreign_sizes: Sequence[int] = ()
     ) -> RefusalReason | None:
         """Why the command must be refused, or None. A command that needs no more room always passes.
 
-        ``native_sizes``: how much of each item's size is its native registration.
+        ``foreign_sizes``: how much of each item's size is its foreign registration.
         """
         quota, index = self.quota, self.index
         # Fast path: if the items fit even as pure additions, skip looking up the records that they replace.
@@ -614,8 +614,8 @@ class Catalog(Part):
             return None
         sizes = [(key_of(item.instance), size) for item, size in zip(command.items, item_sizes, strict=True)]
         stored = {key: record.size for key, _ in sizes if (record := index.find(key)) is not None}
-        for (key, size), native_size in zip(sizes, native_sizes or [0] * len(sizes), strict=True):
-            if self.is_too_large(size, native_size, index.find(key), state):
+        for (key, size), foreign_size in zip(sizes, foreign_sizes or [0] * len(sizes), strict=True):
+            if self.is_too_large(size, foreign_size, index.find(key), state):
                 return "instance-size"
         if state.log_format >= formats.QUOTA_OF_RESULT:
             sizes = self.surviving(command, sizes, state.revision)
@@ -711,7 +711,7 @@ class Catalog(Part):
                 self._count_suffix(record.instance_id, 1)
             table.add(record, held_until_ms)
             self._index_machine(instance, record.lease_id)
-            if instance.status != "up" and not is_available(instance):  # the first test is only for speed
+            if instance.status != "up" and not is_serving(instance):  # the first test is only for speed
                 self._restored_down.append(record)
         # Find inconsistencies here rather than through a KeyError in a later entry.
         if max(table.by_id, default=0) >= self.leases.next_id:
@@ -724,7 +724,7 @@ class Catalog(Part):
             raise DataDamaged("snapshot: holds a service twice")
 
     def after_restore(self, state: State) -> None:
-        # Not in ``restore``: in old formats, only ``Management.after_restore`` finds out which records are hidden.
+        # Not in ``restore``: in old formats, only ``Traffic.after_restore`` finds out which records are hidden.
         self.serving.restore(self._restored_down)
         self._restored_down = []
 

@@ -11,11 +11,11 @@ from artemis.catalog.services import ServiceIndex, ServiceView
 from artemis.errors import DataDamaged
 from artemis.model import (
     FailoverRecord,
+    ForeignRegistration,
     ImportedRecord,
     Instance,
     InstanceHealth,
     InstanceKey,
-    NativeRegistration,
     Record,
     Source,
     canonical,
@@ -38,9 +38,9 @@ class _RecordRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     hidden: bool = False
     """Stored since format 5: a large drain takes several log entries to reach all records, so the flag cannot be
     derived from the stored drains. Omitted if false."""
-    native: NativeRegistration | None = None
+    foreign: ForeignRegistration | None = None
     health: InstanceHealth | None = None
-    """Since format 6, like ``native``. The two fields are omitted if both are None and no later field is written."""
+    """Since format 6, like ``foreign``. The two fields are omitted if both are None and no later field is written."""
     source: Source = "own"
     """Since format 6. Left out if ``own`` and there is no ``origin``."""
     origin: int | None = None
@@ -73,11 +73,11 @@ def rows(
             )
             health = None if record.health is None else record.health.stored()
             if record.origin is not None:
-                yield *fields, record.lease_id in hidden, record.native, health, record.source, record.origin
+                yield *fields, record.lease_id in hidden, record.foreign, health, record.source, record.origin
             elif record.source != "own":
-                yield *fields, record.lease_id in hidden, record.native, health, record.source
-            elif record.native is not None or health is not None:
-                yield *fields, record.lease_id in hidden, record.native, health
+                yield *fields, record.lease_id in hidden, record.foreign, health, record.source
+            elif record.foreign is not None or health is not None:
+                yield *fields, record.lease_id in hidden, record.foreign, health
             else:
                 yield (*fields, True) if record.lease_id in hidden else fields
 
@@ -110,7 +110,7 @@ def read(reader: SectionReader, count: int, index: ServiceIndex) -> Iterator[tup
                 shared(row.ttl_ms, row.ttl_ms),
                 shared(row.granted_ms, row.granted_ms),
                 shared(row.deadline_ms, row.deadline_ms),
-                row.native,
+                row.foreign,
                 row.health,
                 None if row.origin is None else shared(row.origin, row.origin),
             )

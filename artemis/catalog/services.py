@@ -362,13 +362,13 @@ class ServiceIndex:
             self.hide(record, record.revision, hidden=True)
         if replaced is None:
             self._digest += _checksum(record)
-            growth = len(record.encoded) if record.native is None else record.size
+            growth = len(record.encoded) if record.foreign is None else record.size
             self.instance_count += 1
             if key.service_id in self._id_indexes:
                 self._id_indexes[key.service_id].add(key)
         else:
             self._digest += _checksum(record) - _checksum(replaced)
-            plain = record.native is None and replaced.native is None  # saves two calls
+            plain = record.foreign is None and replaced.foreign is None  # saves two calls
             growth = len(record.encoded) - len(replaced.encoded) if plain else record.size - replaced.size
         if growth:
             self.size_bytes += growth
@@ -456,7 +456,7 @@ def digest_of(records: Iterable[Record]) -> int:
 
 
 def _checksum(record: Record) -> int:
-    """CRC-32 of the encoded instance and the native registration, seeded with the lease id and the revision."""
+    """CRC-32 of the encoded instance and the foreign registration, seeded with the lease id and the revision."""
     checksum = crc32(record.encoded, (record.lease_id * 0x9E3779B1 + record.revision) & 0xFFFFFFFF)
-    native = record.native
-    return checksum if native is None else crc32(native.data, crc32(native.protocol.encode(), checksum))
+    foreign = record.foreign
+    return checksum if foreign is None else crc32(foreign.data, crc32(foreign.protocol.encode(), checksum))

@@ -12,7 +12,7 @@ from collections.abc import Set
 from artemis import formats
 from artemis.catalog.copies import Copies
 from artemis.catalog.services import ServiceIndex
-from artemis.model import Instance, Record, is_available
+from artemis.model import Instance, Record, is_serving
 from artemis.part import State
 
 
@@ -49,7 +49,7 @@ class Serving:
     def on_listed(self, record: Record, instance: Instance, state: State) -> None:
         """Note that a record has entered lookups. ``instance`` is ``record.instance``."""
         # Every registration comes here, and the first test is four times as fast as the second.
-        if instance.status == "up" or is_available(instance):
+        if instance.status == "up" or is_serving(instance):
             for part in state.serving_parts:
                 part.on_serving(record.service_id)
         else:

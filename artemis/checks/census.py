@@ -22,7 +22,7 @@ class Census:
 
     def __init__(self) -> None:
         self.held = HeldLeases()
-        """Held checks by check id. ``Health`` maintains them."""
+        """Held checks by check id. ``HealthChecks`` maintains them."""
         self.held_records = HeldLeases()
         """Lease ids of the instances with a held check, which lookups flag. Used as a set: the stored times are always
         0."""

@@ -1,6 +1,6 @@
 """Commands that register instances with checks, change their checks, and report results.
 
-A *native registration* is a registration in the format of the protocol that received it, such as Consul or Eureka.
+A *foreign registration* is a registration in the format of the protocol that received it, such as Consul or Eureka.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import msgspec
 
 from artemis.catalog.commands import Condition, Registration
 from artemis.checks.definitions import CheckDefinition, ProbeReason
-from artemis.model import InstanceKey, NativeRegistration
+from artemis.model import ForeignRegistration, InstanceKey
 from artemis.part import Command
 
 RESULTS_MAX = 1_000
@@ -25,7 +25,7 @@ class CheckedRegistration(Registration, frozen=True):
     """An instance to register, with what a plain ``Registration`` cannot carry. ``ttl_ms`` 0 makes it permanent."""
 
     checks: tuple[CheckDefinition, ...] = ()
-    native: NativeRegistration | None = None
+    foreign: ForeignRegistration | None = None
     keep_listed: bool = True
     """If the instance is listed at the same address, its new checks begin as ``passing`` whatever their ``initial``."""
 
@@ -33,7 +33,7 @@ class CheckedRegistration(Registration, frozen=True):
 class RegisterChecked(Command, frozen=True, tag=17):
     """Register instances as ``Register`` does. A check keeps its id and verdict while its definition and address stay.
 
-    A plain ``Register`` drops the checks and the native registration of the instance that it replaces.
+    A plain ``Register`` drops the checks and the foreign registration of the instance that it replaces.
     """
 
     since_format = 6
@@ -67,7 +67,7 @@ class Report(Command, frozen=True, tag=18):
 
 
 class SetChecks(Command, frozen=True, tag=19):
-    """Replace the checks and the native registration of an instance, which keeps its lease and epoch.
+    """Replace the checks and the foreign registration of an instance, which keeps its lease and epoch.
 
     The outcome is ``Registered``, with a conflict unless the record still has ``revision``. An edit gives the record a
     new revision, so concurrent edits cannot undo each other. A change of a check's verdict does not change the record's
@@ -78,7 +78,7 @@ class SetChecks(Command, frozen=True, tag=19):
     key: InstanceKey
     revision: int
     checks: tuple[CheckDefinition, ...]
-    native: NativeRegistration | None
+    foreign: ForeignRegistration | None
     keep_listed: bool = True
     """As in ``CheckedRegistration``."""
 

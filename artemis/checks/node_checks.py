@@ -12,7 +12,8 @@ from artemis.part import State
 
 
 class NodeChecks:
-    """The interface of ``Health`` for ``artemis.consul``, which stores the returned statuses in its node entries."""
+    """The interface of ``HealthChecks`` for ``artemis.consul``, which stores the returned statuses in its node
+    entries."""
 
     def __init__(self, verdicts: Verdicts) -> None:
         self._verdicts = verdicts

@@ -58,7 +58,7 @@ class CheckLedger(Ledger):
     def refusal(self, plan: Plan, state: State) -> RefusalReason | None:
         # Instances that other steps remove or replace lose their checks, which makes room.
         final = {**dict.fromkeys(plan.ledger(InstanceLedger).sizes, ()), **self.definitions}
-        return "check-quota" if state.part(Health).over_bounds(final.items()) else None
+        return "check-quota" if state.part(HealthChecks).over_bounds(final.items()) else None
 
     def has_room(self, accounts: Accounts) -> bool:
         count = rate = 0
@@ -72,7 +72,7 @@ class CheckLedger(Ledger):
         # Only instances: this ledger has just the new checks of nodes, and their own ledger knows the net result.
         instances = plan.ledger(InstanceLedger)
         final = [(key, self.definitions[key] if key in instances.checked else ()) for key in instances.sizes]
-        state.part(Health).charge(growth, final)
+        state.part(HealthChecks).charge(growth, final)
 
 
 def check_quotas() -> Amounts:
@@ -90,7 +90,7 @@ def charge_checks(
         growth.add(account, "probes", probe_rate(new) - probe_rate(former))
 
 
-class Health(Part):
+class HealthChecks(Part):
     """The part that holds the health checks.
 
     Readers find the verdicts in ``Record.health``, and definitions and timers here.
@@ -224,9 +224,9 @@ class Health(Part):
         if catalog.any_reserved(keys):
             return Refused(state.revision, "reserved")
         plain = Register(items, command.conditions)
-        native_sizes = [0 if item.native is None else item.native.size for item in items]
-        sizes = [len(encoded) + size for encoded, size in zip(encodings, native_sizes, strict=True)]
-        if reason := catalog.over_quota(plain, sizes, state, native_sizes):
+        foreign_sizes = [0 if item.foreign is None else item.foreign.size for item in items]
+        sizes = [len(encoded) + size for encoded, size in zip(encodings, foreign_sizes, strict=True)]
+        if reason := catalog.over_quota(plain, sizes, state, foreign_sizes):
             return Refused(state.revision, reason)
         # Fast path: if the checks fit even as pure additions, skip looking up the checks that they replace.
         definitions = [definition for item in items for definition in item.checks]
@@ -283,7 +283,7 @@ class Health(Part):
         statuses, kept = self._match(key, item.checks, former, item.keep_listed, state)
         self._carried = kept
         ttl_ms = item.ttl_ms or None
-        record = self._catalog.put(key, item.instance, encoded, ttl_ms, replaced, state, item.native, statuses)
+        record = self._catalog.put(key, item.instance, encoded, ttl_ms, replaced, state, item.foreign, statuses)
         self._carried = ()
         self.census.add(record)
         for check_id in kept:  # the timers of new checks have just started
@@ -303,7 +303,7 @@ class Health(Part):
         if record is None or record.revision != command.revision:
             conflict = Conflict(0, 0, 0) if record is None else Conflict(0, record.revision, record.lease_id)
             return Registered(state.revision, (0,), (False,), (conflict,))
-        size = replace(record, native=command.native).size
+        size = replace(record, foreign=command.foreign).size
         if catalog.is_too_large(size, size - len(record.encoded), record, state):
             return Refused(state.revision, "instance-size")
         if size > record.size and catalog.own_bytes + size - record.size > catalog.quota.bytes:
@@ -319,10 +319,10 @@ class Health(Part):
         return self._edit(record, command, state)
 
     def _edit(self, record: Record, command: SetChecks, state: State) -> Registered:
-        if (command.checks, command.native) != (self.definitions_of(record), record.native):
+        if (command.checks, command.foreign) != (self.definitions_of(record), record.foreign):
             statuses, kept = self._match(record.key, command.checks, record, command.keep_listed, state)
             self._release(record, kept)
-            self.census.add(self._catalog.edit(record, statuses, command.native, state))
+            self.census.add(self._catalog.edit(record, statuses, command.foreign, state))
         return Registered(state.revision, (record.lease_id,), (False,))
 
     def _match(
@@ -379,7 +379,7 @@ class Health(Part):
 
     def plan(self, step: RegisterChecked | SetChecks | ReportTtl, plan: Plan, state: State) -> RefusalReason | None:
         ledger, definitions = plan.ledger(InstanceLedger), plan.ledger(CheckLedger).definitions
-        sizes, native_sizes = ledger.sizes, ledger.native_sizes
+        sizes, foreign_sizes = ledger.sizes, ledger.foreign_sizes
         if isinstance(step, RegisterChecked):
             if step.conditions:
                 return "invalid"
@@ -387,8 +387,8 @@ class Health(Part):
                 return "reserved"
             for item in step.items:
                 key = key_of(item.instance)
-                native_sizes[key] = 0 if item.native is None else item.native.size
-                sizes[key] = len(encode_instance(item.instance)) + native_sizes[key]
+                foreign_sizes[key] = 0 if item.foreign is None else item.foreign.size
+                sizes[key] = len(encode_instance(item.instance)) + foreign_sizes[key]
                 definitions[key] = item.checks
                 ledger.instances[key] = item.instance
                 ledger.checked.add(key)
@@ -396,8 +396,8 @@ class Health(Part):
             record = self._catalog.find_own(step.key)
             if record is None or record.revision != step.revision or step.key in sizes:
                 return "conflict"
-            sizes[step.key], definitions[step.key] = replace(record, native=step.native).size, step.checks
-            native_sizes[step.key] = 0 if step.native is None else step.native.size
+            sizes[step.key], definitions[step.key] = replace(record, foreign=step.foreign).size, step.checks
+            foreign_sizes[step.key] = 0 if step.foreign is None else step.foreign.size
             ledger.checked.add(step.key)
         return None
 

@@ -169,7 +169,7 @@ def decode(data: bytes | ByteSource) -> Backup:
 
 def summarize(label: Label, registry: Registry) -> Summary:
     """Describe the backup of ``registry``. The cost does not depend on the number of instances."""
-    management = registry.management
+    management = registry.traffic
     counts = {
         "services": registry.service_count,
         "instances": registry.instance_count,
@@ -188,13 +188,13 @@ def summarize(label: Label, registry: Registry) -> Summary:
 
 def digest(registry: Registry) -> str:
     """A digest of what a restore must bring back: instances, checks, imports, keys, tokens and operators' settings."""
-    kept: tuple[int, ...] = (registry.digest, registry.management.checksum, registry.tokens.digest)
-    if registry.health.table.by_id:  # omitted if there are no checks, so the digest matches earlier versions
-        kept += (registry.health.table.definitions_digest,)
+    kept: tuple[int, ...] = (registry.digest, registry.traffic.checksum, registry.tokens.digest)
+    if registry.checks.table.by_id:  # omitted if there are no checks, so the digest matches earlier versions
+        kept += (registry.checks.table.definitions_digest,)
     if registry.imports.by_name:
         kept += (registry.imports.records_digest, registry.failover.policies_digest)
-    if registry.nodes.entries_digest:
-        kept += (registry.nodes.entries_digest,)
+    if registry.consul_nodes.entries_digest:
+        kept += (registry.consul_nodes.entries_digest,)
     if registry.keys.by_name:
         kept += (registry.keys.checksum,)
     if registry.issuers.by_name:

@@ -22,7 +22,7 @@ def _groups(registry: Registry) -> list[tuple[Callable[..., Command], Struct]]:
         (SetProtection, registry.protection_settings),
         (SetQuota, registry.quota),
         (SetCoordinationQuota, registry.sessions.quota),
-        (SetRetention, registry.management.log.bounds),
+        (SetRetention, registry.traffic.log.bounds),
         (SetKeyVersions, registry.key_versions.settings),
     ]
 

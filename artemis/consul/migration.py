@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from artemis.catalog.part import Catalog
 from artemis.changes import OWN, Change, ChangeHistory, Compacted, InstanceChange
 from artemis.checks.commands import SetChecks
-from artemis.checks.part import Health
+from artemis.checks.part import HealthChecks
 from artemis.checks.table import Check
 from artemis.consul import registrations
 from artemis.consul.index import NameIndex, names_of
@@ -22,7 +22,7 @@ from artemis.model import HIDING_VERDICTS, InstanceKey, Record, canonical
 from artemis.part import State
 from artemis.traffic.edits import End, Manage
 from artemis.traffic.model import Author, Target
-from artemis.traffic.part import Management
+from artemis.traffic.part import Traffic
 
 NODES_SERVICE = "_consul-nodes"
 """The service whose instances stand for nodes in format 6. A scoped token still needs this name to write nodes."""
@@ -66,8 +66,8 @@ def is_node_change(change: Change) -> bool:
 
     Such instances are recognized by ``drained``, which no other Consul registration sets.
     """
-    native = change.native if isinstance(change, InstanceChange) else None
-    return native is not None and native.drained and native.protocol == PROTOCOL
+    foreign = change.foreign if isinstance(change, InstanceChange) else None
+    return foreign is not None and foreign.drained and foreign.protocol == PROTOCOL
 
 
 def last_node_change(state: State) -> int:
@@ -85,15 +85,15 @@ def recall_departures(index: NameIndex, state: State) -> None:
     assert not isinstance(changes, Compacted)
     index.forget_departures()
     for change in changes:
-        if isinstance(change, InstanceChange) and change.native is not None and change.removed:
-            registration = decode(change.native)
+        if isinstance(change, InstanceChange) and change.foreign is not None and change.removed:
+            registration = decode(change.foreign)
             if registration is not None and registration.service is not None:
                 index.depart(names_of(change.instance, registration), set())
 
 
 def maintenance_pull_outs(state: State) -> list[Target]:
     """The canonical targets that have the pull-out ``NODE_MAINTENANCE``."""
-    operations = state.part(Management).operations
+    operations = state.part(Traffic).operations
     return [key for key, row in operations.items() if any(each.name == NODE_MAINTENANCE for each in row.operations)]
 
 
@@ -102,14 +102,14 @@ def end_pull_out(target: Target, state: State) -> None:
     record = state.part(Catalog).find_own(InstanceKey(target.region_id, target.service_id, target.name))
     if record is None or record.node_verdict == "failing":
         by = Author(reason="the maintenance mode of its node replaces it", at_ms=state.at_ms)
-        state.part(Management).perform(Manage((End(target, NODE_MAINTENANCE),), by), state)
+        state.part(Traffic).perform(Manage((End(target, NODE_MAINTENANCE),), by), state)
 
 
 def converted_checks(state: State) -> list[int]:
     """The ids of the checks that version 0.3.0 may have made from leases."""
     return [
         check.id
-        for check in state.part(Health).table.by_id.values()
+        for check in state.part(HealthChecks).table.by_id.values()
         if check.definition.remove_after_ms is None
         and check.definition.type == "ttl"
         and (check.definition.name or "").startswith(CHECK_PREFIX)
@@ -118,14 +118,14 @@ def converted_checks(state: State) -> list[int]:
 
 def add_removal(check_id: int, state: State) -> None:
     """Set ``REMOVE_AFTER_MS`` on a check from ``converted_checks``, if it is part of a Consul registration."""
-    health = state.part(Health)
+    health = state.part(HealthChecks)
     check = health.table.by_id.get(check_id)
     record = None if check is None else state.part(Catalog).find_own(check.key)
-    registration = None if record is None else decode(record.native)
+    registration = None if record is None else decode(record.foreign)
     if check is None or record is None or registration is None:
         return
     if any(each.id == check.definition.name and each.status is None for each in registration.checks):
         is_hiding = check.verdict in HIDING_VERDICTS
         new = replace(check.definition, remove_after_ms=REMOVE_AFTER_MS, initial="starting" if is_hiding else "passing")
         definitions = tuple([new if each is check else each.definition for each in health.checks_of(record)])
-        health.perform(SetChecks(check.key, record.revision, definitions, record.native, keep_listed=False), state)
+        health.perform(SetChecks(check.key, record.revision, definitions, record.foreign, keep_listed=False), state)

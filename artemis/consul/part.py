@@ -17,7 +17,7 @@ from artemis.catalog.alarms import Alarms, node_name_of
 from artemis.catalog.part import Catalog, InstanceLedger, machine_bucket
 from artemis.checks.commands import TtlResult
 from artemis.checks.definitions import INSTANCE_CHECKS_MAX, CheckDefinition
-from artemis.checks.part import CheckLedger, Health, charge_checks
+from artemis.checks.part import CheckLedger, HealthChecks, charge_checks
 from artemis.checks.table import NODES, node_key
 from artemis.consul import migration
 from artemis.consul.hosts import DeclaredHosts, described_address, with_host
@@ -102,7 +102,7 @@ class _NodeLedger(Ledger):
         changes its node's address."""
 
     def refusal(self, plan: Plan, state: State) -> RefusalReason | None:
-        nodes, quota, added = state.part(Nodes), state.part(Catalog).quota, 0
+        nodes, quota, added = state.part(ConsulNodes), state.part(Catalog).quota, 0
         for name, entry in self.entries.items():
             stored = nodes.get(name) or NodeEntry(name)
             if entry.size > max(quota.instance_bytes, stored.size):
@@ -117,7 +117,7 @@ class _NodeLedger(Ledger):
 
     def charge(self, growth: Growth, plan: Plan, state: State) -> None:
         """Nodes have no team. But a service that takes over a longer address is paid for by the service's team."""
-        nodes, unowned = state.part(Nodes), growth.accounts.unowned
+        nodes, unowned = state.part(ConsulNodes), growth.accounts.unowned
         for name, entry in self.entries.items():
             stored = nodes.get(name) or NodeEntry(name)
             growth.add(unowned, "nodes", stored.is_empty - entry.is_empty)
@@ -153,7 +153,7 @@ class _NodeLedger(Ledger):
             growth.add(growth.accounts.of_service[service_id], "bytes", added[service_id])
 
 
-class Nodes(Part):
+class ConsulNodes(Part):
     """The part that holds the nodes, and the index of Consul's services.
 
     Its queries work in every format. In format 6, and until they are migrated, nodes are instances of
@@ -168,7 +168,7 @@ class Nodes(Part):
 
     def __init__(self, state: State) -> None:
         self._catalog = state.part(Catalog)
-        self._health = state.part(Health)
+        self._health = state.part(HealthChecks)
         self.index = NameIndex()
         self.hosts = DeclaredHosts()
         self.sweep = NodeSweep(self._catalog)
@@ -279,22 +279,22 @@ class Nodes(Part):
                 self.sweep.by_machine_name.add(machine_bucket(instance.machine_name), record.lease_id)
                 if former is not None:
                     self.sweep.by_machine_name.compact(self._catalog.leases.table.by_id)
-            is_plain = record.native is None and LEASED_BYTES not in record.encoded
-            if is_plain and (former is None or (former.native is None and LEASED_BYTES not in former.encoded)):
+            is_plain = record.foreign is None and LEASED_BYTES not in record.encoded
+            if is_plain and (former is None or (former.foreign is None and LEASED_BYTES not in former.encoded)):
                 return
-        elif former is not None and former.native is record.native and record.service_id != NODES_SERVICE:
+        elif former is not None and former.foreign is record.foreign and record.service_id != NODES_SERVICE:
             return
         self._index(record, state)
 
     def on_remove(self, record: Record, cause: Cause, state: State) -> None:
         self.sweep.by_machine_name.compact(self._catalog.leases.table.by_id)
-        if record.native is not None or LEASED_BYTES in record.encoded:
+        if record.foreign is not None or LEASED_BYTES in record.encoded:
             self._catalog.release(record.key, state)
             self._forget_unmigrated(record.key, state.revision + 1)
             self.index.put(record.key, ())
 
     def _index(self, record: Record, state: State) -> None:
-        key, registration = record.key, decode(record.native)
+        key, registration = record.key, decode(record.foreign)
         self._forget_unmigrated(key, state.revision)
         if registration is None or registration.service is not None:
             is_consul = registration is not None or is_leased(record)
@@ -378,7 +378,7 @@ class Nodes(Part):
         growth = after.size - before.size
         if isinstance(step, EditNode) and step.description is not None:
             # The sweep copies the node's address into each service that has no address of its own, three times: into
-            # ``ip``, ``url`` and the native registration.
+            # ``ip``, ``url`` and the foreign registration.
             shortest = min([len(each.node.address.encode()) for each in before.descriptions], default=0)
             longer_by = max(len(step.description.node.address.encode()) - shortest, 0)
             growth += 3 * longer_by * self.index.count(("node", name))
@@ -720,7 +720,7 @@ def _plan_moves(former: NodeEntry, entry: NodeEntry, plan: Plan) -> None:
 
 def _reservations(entry: NodeEntry, estimate: int, state: State, *, may_be_exact: bool) -> dict[InstanceKey, int]:
     """The bytes to reserve for each stored service of a node that gets a new address."""
-    keys = list(state.part(Nodes).index.find(("node", entry.name)))
+    keys = list(state.part(ConsulNodes).index.find(("node", entry.name)))
     if may_be_exact and len(keys) <= EXACT_MOVES_MAX:
         return {key: _moved_bytes(key, entry, state) for key in keys}
     reserved = state.part(Catalog).reserved_bytes

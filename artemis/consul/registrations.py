@@ -1,6 +1,6 @@
 """What Consul clients register, as it is stored.
 
-A service is a permanent instance whose native registration holds what the client sent.
+A service is a permanent instance whose foreign registration holds what the client sent.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
-from artemis.model import Instance, NativeRegistration, Record, Verdict
+from artemis.model import ForeignRegistration, Instance, Record, Verdict
 
 PROTOCOL = "consul"
 LEASED = "consul.agent"
-"""Metadata key that marks a legacy Consul instance, which has no native registration and whose TTL check is a lease.
+"""Metadata key that marks a legacy Consul instance, which has no foreign registration and whose TTL check is a lease.
 Log formats before 6 store all Consul services this way."""
 LEASED_BYTES = LEASED.encode()
 CHECK_PREFIX = "service:"
@@ -76,7 +76,7 @@ class Check(Struct, frozen=True, omit_defaults=True):
 
 
 class Registration(Struct, frozen=True, omit_defaults=True):
-    """The native registration of a service. Format 6 also stores nodes like this, without ``service``."""
+    """The foreign registration of a service. Format 6 also stores nodes like this, without ``service``."""
 
     node: CatalogNode
     """The service's node. If the node is stored separately, this copy has only its name and address."""
@@ -87,30 +87,30 @@ class Registration(Struct, frozen=True, omit_defaults=True):
     maintenance: str | None = None
     """The reason for maintenance mode, while that is enabled."""
 
-    def encode(self) -> NativeRegistration:
+    def encode(self) -> ForeignRegistration:
         """Encode the registration. A node's is marked ``drained``, so that lookups, watches and DNS never list it."""
-        return NativeRegistration(PROTOCOL, msgspec.msgpack.encode(self), drained=self.service is None)
+        return ForeignRegistration(PROTOCOL, msgspec.msgpack.encode(self), drained=self.service is None)
 
 
 _decoder = msgspec.msgpack.Decoder(Registration)
 
 
-def decode(native: NativeRegistration | None) -> Registration | None:
-    """The registration in ``native``. None if there is none, or if it belongs to another protocol."""
-    if native is None or native.protocol != PROTOCOL:
+def decode(foreign: ForeignRegistration | None) -> Registration | None:
+    """The registration in ``foreign``. None if there is none, or if it belongs to another protocol."""
+    if foreign is None or foreign.protocol != PROTOCOL:
         return None
     try:
-        return _decoder.decode(native.data)
+        return _decoder.decode(foreign.data)
     except (msgspec.DecodeError, ValueError):  # a command may carry any bytes, and applying it must not raise
         return None
 
 
 def is_leased(record: Record) -> bool:
     """Whether an instance has the mark ``LEASED``."""
-    return record.native is None and LEASED_BYTES in record.encoded and LEASED in (record.instance.metadata or ())
+    return record.foreign is None and LEASED_BYTES in record.encoded and LEASED in (record.instance.metadata or ())
 
 
 def consul_id(instance: Instance) -> str:
-    """The id under which Consul clients know an instance that has no native registration."""
+    """The id under which Consul clients know an instance that has no foreign registration."""
     is_scoped = LEASED in (instance.metadata or ()) and instance.machine_name
     return instance.instance_id.removesuffix(f"@{instance.machine_name}") if is_scoped else instance.instance_id

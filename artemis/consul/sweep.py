@@ -20,7 +20,7 @@ from artemis.access.actor import Actor
 from artemis.catalog.alarms import Scope, covers, node_name_of
 from artemis.catalog.part import Catalog, machine_bucket
 from artemis.checks.commands import CheckedRegistration, RegisterChecked, SetChecks
-from artemis.checks.part import Health
+from artemis.checks.part import HealthChecks
 from artemis.consul.model import Description, NodeEntry, reference_to, url_of
 from artemis.consul.registrations import decode
 from artemis.leases.queues import LeaseLists
@@ -29,7 +29,7 @@ from artemis.part import State
 from artemis.teams.accounts import Growth
 from artemis.traffic.edits import End, Manage
 from artemis.traffic.model import AuthenticatedClient, Author, Target
-from artemis.traffic.part import Management
+from artemis.traffic.part import Traffic
 
 SERVICE_MAINTENANCE = "consul-maintenance"
 """Name of the drain (pull-out) that implements Consul's service maintenance mode."""
@@ -159,7 +159,7 @@ class NodeSweep:
             return
         description = None if entry is None else entry.description_for(key.service_id)
         is_reserved = catalog.release(key, state)
-        if description is not None and record.native is not None:
+        if description is not None and record.foreign is not None:
             _follow(record, description, state, is_reserved=is_reserved)
             record = catalog.find_own(key) or record
         verdict = catalog.alarms.verdict_of(instance, key.service_id)
@@ -167,7 +167,7 @@ class NodeSweep:
         # Consul shows the node with each instance, so caches and blocking queries need a new revision of the service.
         is_unpublished = service is not None and service.revision < job.revision
         if is_unpublished or verdict != record.node_verdict:
-            state.part(Health).set_node_verdict(record, verdict, state)
+            state.part(HealthChecks).set_node_verdict(record, verdict, state)
 
 
 def instance_target(key: InstanceKey) -> Target:
@@ -181,7 +181,7 @@ def _is_removed(record: Record, job: Job) -> bool:
 
 def _remove(record: Record, address: str | None, state: State) -> None:
     """Unregister an instance. Its maintenance mode ends with it; an operator's pull-out does not."""
-    management, target = state.part(Management), instance_target(record.key)
+    management, target = state.part(Traffic), instance_target(record.key)
     state.address = address
     state.part(Catalog).remove(record, "unregistered", state)
     row = management.operations.get(target)
@@ -193,7 +193,7 @@ def _remove(record: Record, address: str | None, state: State) -> None:
 
 def moved_service(record: Record, description: Description, state: State) -> CheckedRegistration | None:
     """The registration that gives a stored Consul service the address of its node. None if it needs none."""
-    registration, node, health = decode(record.native), description.node, state.part(Health)
+    registration, node, health = decode(record.foreign), description.node, state.part(HealthChecks)
     instance = state.part(Catalog).roles.as_registered(record)
     if registration is None or registration.service is None:
         return None
@@ -205,14 +205,14 @@ def moved_service(record: Record, description: Description, state: State) -> Che
         replace(check.definition, initial="starting" if check.verdict in HIDING_VERDICTS else "passing")
         for check in health.checks_of(record)
     ]
-    native = replace(registration, node=reference_to(node)).encode()
-    return CheckedRegistration(moved, record.ttl_ms, tuple(checks), native, keep_listed=False)
+    foreign = replace(registration, node=reference_to(node)).encode()
+    return CheckedRegistration(moved, record.ttl_ms, tuple(checks), foreign, keep_listed=False)
 
 
 def added_bytes(record: Record, moved: CheckedRegistration) -> int:
     """The bytes that a stored service gains by the result of ``moved_service``."""
-    native_size = 0 if moved.native is None else moved.native.size
-    return max(0, len(encode_instance(moved.instance)) + native_size - record.size)
+    foreign_size = 0 if moved.foreign is None else moved.foreign.size
+    return max(0, len(encode_instance(moved.instance)) + foreign_size - record.size)
 
 
 def _fits_share(record: Record, moved: CheckedRegistration, state: State) -> bool:
@@ -225,16 +225,16 @@ def _fits_share(record: Record, moved: CheckedRegistration, state: State) -> boo
 
 def _follow(record: Record, description: Description, state: State, *, is_reserved: bool) -> None:
     """Give a Consul service its node's address, and reduce its stored copy of the node to name and address."""
-    health = state.part(Health)
+    health = state.part(HealthChecks)
     if (item := moved_service(record, description, state)) is not None:
         # A service has no reservation if it registered with another address after the node got its own. It keeps that
         # address unless its team has room.
         if is_reserved or _fits_share(record, item, state):
             health.perform(RegisterChecked((item,)), state)
         return
-    registration = decode(record.native)
+    registration = decode(record.foreign)
     if registration is None or registration.service is None or registration.node.is_agent:
         return
     if registration.node != reference_to(registration.node):
-        native = replace(registration, node=reference_to(registration.node)).encode()
-        health.perform(SetChecks(record.key, record.revision, health.definitions_of(record), native), state)
+        foreign = replace(registration, node=reference_to(registration.node)).encode()
+        health.perform(SetChecks(record.key, record.revision, health.definitions_of(record), foreign), state)

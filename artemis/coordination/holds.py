@@ -18,9 +18,9 @@ from typing import Literal
 from artemis import formats
 from artemis.catalog.alarms import node_name_of
 from artemis.catalog.part import Catalog
-from artemis.checks.part import Health
+from artemis.checks.part import HealthChecks
 from artemis.checks.table import NODES
-from artemis.consul.part import Nodes
+from artemis.consul.part import ConsulNodes
 from artemis.leases.overload import Overload
 from artemis.model import CheckStatus, InstanceKey, Record
 from artemis.part import State
@@ -57,7 +57,7 @@ def has_held_check(record: Record, state: State) -> bool:
     """Whether an instance has a held check, counting the checks of its Consul node that apply to it."""
     if state.log_format < formats.LOCKS_NEVER_HELD:
         return False
-    census = state.part(Health).census
+    census = state.part(HealthChecks).census
     if record.lease_id in census.held_records.until_ms_by_id:
         return True
     if not census.held.count(NODES):  # saves decoding the instance
@@ -67,7 +67,7 @@ def has_held_check(record: Record, state: State) -> bool:
 
 def is_any_held(state: State) -> bool:
     """Whether any lease, or any check of an instance or a Consul node, is held."""
-    census = state.part(Health).census
+    census = state.part(HealthChecks).census
     return any(held.count(None) for held in (state.part(Catalog).leases.table.held, census.held, census.held_records))
 
 
@@ -101,7 +101,7 @@ def _checks(record: Record, state: State) -> list[tuple[LivenessTest, CheckStatu
 
 def _node_statuses(record: Record, state: State) -> list[CheckStatus]:
     """The statuses of the checks that members run for the node of an instance, and that apply to the instance."""
-    node = state.part(Nodes).effective(node_name_of(record.instance))
+    node = state.part(ConsulNodes).effective(node_name_of(record.instance))
     checks = [] if node is None else node.checks_for(record.service_id)
     return [check.status for check in checks if check.status is not None]
 

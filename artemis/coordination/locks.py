@@ -121,7 +121,7 @@ class Locks(Part):
         record = self._catalog.find_own(claim.instance)
         if record is None:
             return False
-        return not self._catalog.is_pulled_out(record) if claim.standby else self._catalog.is_available(record)
+        return not self._catalog.is_pulled_out(record) if claim.standby else self._catalog.is_serving(record)
 
     def relies_on_hold(self, claim: LockClaim, state: State) -> bool:
         """Whether a claim is eligible only because of a hold. For a standby claim, held checks are ignored."""

@@ -23,7 +23,7 @@ from artemis.access.actor import Actor
 from artemis.catalog.part import Catalog
 from artemis.catalog.roles import PRIMARY_TAG, Election, Metadata
 from artemis.changes import ChangeHistory
-from artemis.checks.part import Health
+from artemis.checks.part import HealthChecks
 from artemis.common.ring import Compacted
 from artemis.coordination import holds
 from artemis.coordination.commands import MovePrimary, SetElection
@@ -60,7 +60,7 @@ class Primaries(Part):
         self._catalog = state.part(Catalog)
         self._locks = state.part(Locks)
         self._sessions = state.part(Sessions)
-        self._census = state.part(Health).census
+        self._census = state.part(HealthChecks).census
         self._roles = self._catalog.roles
         self.elections = self._roles.elections
         """By canonical service id. Read only."""
@@ -88,7 +88,7 @@ class Primaries(Part):
         """The serving instances of a service, the longest-registered first, except that held instances come last."""
         held = []
         for record in self._catalog.index.service(service_id) or ():
-            if record.source == "own" and self._catalog.is_available(record):
+            if record.source == "own" and self._catalog.is_serving(record):
                 if self._is_held(record, state):
                     held.append(record.key)
                 else:
@@ -107,7 +107,7 @@ class Primaries(Part):
 
     def _may_be_chosen(self, key: InstanceKey | None, state: State) -> bool:
         """Whether an instance may become or stay the primary that the cluster chooses."""
-        if key is None or not self._is_available(key):
+        if key is None or not self._is_serving(key):
             return False
         if state.log_format < formats.HELD_PRIMARY_REPLACED or not self._is_held(self._catalog.find_own(key), state):
             return True
@@ -133,9 +133,9 @@ class Primaries(Part):
                 return candidate
         return None
 
-    def _is_available(self, key: InstanceKey | None) -> bool:
+    def _is_serving(self, key: InstanceKey | None) -> bool:
         record = None if key is None else self._catalog.find_own(key)
-        return record is not None and self._catalog.is_available(record)
+        return record is not None and self._catalog.is_serving(record)
 
     # Applying the log
 
@@ -240,14 +240,14 @@ class Primaries(Part):
             self._change(service_id, None, state)
             return
         holder = next(iter(lock.holders.values()), None)
-        if holder is None or holder.revoked or not self._is_available(holder.instance):
+        if holder is None or holder.revoked or not self._is_serving(holder.instance):
             self._change(service_id, Election("lock"), state)
         else:
             self._change(service_id, Election("lock", holder.instance, holder.token, holder.since_at_ms), state)
 
     def _next_primary(self, service_id: str, former: InstanceKey | None, state: State) -> InstanceKey | None:
         """The instance that the cluster chooses in place of a primary that is gone, not serving or has to yield."""
-        if former is not None and self._is_available(former):
+        if former is not None and self._is_serving(former):
             return self._successor_of_held(former, state)
         first = next(self._available(service_id, state), None)
         if first is None or self._may_be_chosen(first, state):

@@ -7,7 +7,7 @@ from typing import TypeVar
 from artemis import formats
 from artemis.changes import ChangeHistory, InstanceChange
 from artemis.common.ring import Compacted
-from artemis.consul.part import Nodes
+from artemis.consul.part import ConsulNodes
 from artemis.consul.registrations import STATUS_OF, decode
 from artemis.coordination import holds
 from artemis.coordination.model import CheckTie, Session
@@ -20,7 +20,7 @@ Subject = TypeVar("Subject", str, InstanceKey)
 def status_of(tie: CheckTie, state: State) -> str | None:
     """The status of a check for a session that depends on it, or None if it does not exist."""
     if tie.instance is None:
-        entry = state.part(Nodes).get(tie.node)
+        entry = state.part(ConsulNodes).get(tie.node)
         # Tokens for different services can each register a check with this id. Use the first check, so that one added
         # later cannot end the session.
         check = None if entry is None else next(iter(entry.checks_with([tie.check_id])), None)
@@ -28,7 +28,7 @@ def status_of(tie: CheckTie, state: State) -> str | None:
             return None
         return check.current if check.status is None else _status_for_session(check.status, state)
     record, check_id = holds.find_unexpired(tie.instance, state), canonical(tie.check_id)
-    registration = None if record is None else decode(record.native)
+    registration = None if record is None else decode(record.foreign)
     if record is None or registration is None:
         return None
     if record.health is not None:

@@ -15,7 +15,7 @@ from artemis.catalog.copies import Copies
 from artemis.changes import InstanceChange
 from artemis.model import Instance, InstanceKey, Record
 from artemis.traffic.model import LogRow, Target
-from artemis.traffic.part import Management
+from artemis.traffic.part import Traffic
 
 
 class InstanceObservation(msgspec.Struct, gc=False):
@@ -50,9 +50,9 @@ class EntryEnd(msgspec.Struct, frozen=True, gc=False):
 class Observations:
     """The ``Observer`` of one registry."""
 
-    def __init__(self, copies: Copies, management: Management) -> None:
+    def __init__(self, copies: Copies, management: Traffic) -> None:
         self._copies = copies
-        self._management = management
+        self._traffic = management
         self.noted: list[object] = []
         """In the order of the changes."""
 
@@ -70,7 +70,7 @@ class Observations:
     def swept(self, revision: int, instance: Instance, key: InstanceKey) -> None:
         for each in reversed(self.noted):
             if isinstance(each, InstanceObservation) and each.change.revision == revision:
-                each.targets = tuple(self._management.targets(instance, key))
+                each.targets = tuple(self._traffic.targets(instance, key))
                 return
 
     def end_entry(self, index: int, at_ms: int, *, is_sweeping: bool) -> None:

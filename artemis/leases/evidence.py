@@ -35,7 +35,7 @@ class Renewal(NamedTuple):
                 yield "lease", record.lease_id
             if record.health is not None:
                 statuses += record.health.checks
-        elif self.key.service_id == NODES and (node := registry.nodes.get(self.key.instance_id)) is not None:
+        elif self.key.service_id == NODES and (node := registry.consul_nodes.get(self.key.instance_id)) is not None:
             statuses += [check.status for check in node.checks if check.status is not None]
         for status in statuses:
             if self.checks and status.type == "ttl" and self.check_name in (None, status.name):

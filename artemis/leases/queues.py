@@ -9,7 +9,7 @@ from heapq import heappop, heappush
 _ID_BITS = 64
 _ID_MASK = 2**_ID_BITS - 1
 
-_SLACK = 1024
+_STALE_ITEMS_MAX = 1024
 """Stale items that a container may hold before compaction starts, beyond one for each live lease."""
 
 _HEAP_BATCH_SIZE = 4
@@ -69,7 +69,7 @@ class LeaseQueue:
                 queued = rest.pop()
                 if is_live(queued >> _ID_BITS, queued & _ID_MASK):
                     heappush(self._heap, queued)
-        elif len(self._heap) > 2 * leases + _SLACK:
+        elif len(self._heap) > 2 * leases + _STALE_ITEMS_MAX:
             self._rest, self._heap = self._heap, rest
 
     def _earlier(self) -> list[int]:
@@ -123,7 +123,7 @@ class LeaseLists:
             number, end = self._to_clear.pop()
             if number in self._lists:
                 self._clear(number, end, leases)
-        elif self._length > 2 * len(leases) + _SLACK:
+        elif self._length > 2 * len(leases) + _STALE_ITEMS_MAX:
             self._to_clear = [(number, len(ids)) for number, ids in self._lists.items()]
 
     def _clear(self, number: int, end: int, leases: Collection[int]) -> None:

@@ -24,7 +24,7 @@ from artemis import formats
 from artemis.catalog.alarms import node_name_of
 from artemis.catalog.part import Catalog
 from artemis.catalog.tombstones import Tombstones
-from artemis.checks.part import Health
+from artemis.checks.part import HealthChecks
 from artemis.consul.registrations import consul_id, decode
 from artemis.leases.table import renewed_ms
 from artemis.model import Cause, Instance, InstanceKey, Record, canonical
@@ -118,7 +118,7 @@ class Losses(Part):
 
     def __init__(self, state: State) -> None:
         self._catalog = state.part(Catalog)
-        self._health = state.part(Health)
+        self._health = state.part(HealthChecks)
         self._interruptions = state.part(Interruptions)
         self.dismissals = Dismissals(self._catalog)
         self._by_service = OrderedDict[str, ServiceLoss]()
@@ -375,7 +375,7 @@ class Losses(Part):
         instance = record.instance
         name = consul_id(instance)
         hosts = [node_name_of(instance), canonical(instance.ip)]
-        registration = decode(record.native)
+        registration = decode(record.foreign)
         if registration is not None and registration.service is not None:
             name = registration.service.id
             hosts.append(canonical(registration.agent))

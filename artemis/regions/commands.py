@@ -9,7 +9,7 @@ from typing import Literal
 
 import msgspec
 
-from artemis.model import Instance, InstanceKey, NativeRegistration
+from artemis.model import ForeignRegistration, Instance, InstanceKey
 from artemis.part import Command, Precondition
 from artemis.traffic.model import Author
 
@@ -79,7 +79,7 @@ class RemotePut(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
     """The exporter lists this instance. Its ids are the exporter's, without ``@region``."""
 
     instance: Instance
-    native: NativeRegistration | None = None
+    foreign: ForeignRegistration | None = None
 
 
 class RemoteDelete(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=2):

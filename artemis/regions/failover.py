@@ -29,15 +29,15 @@ from msgspec.structs import replace
 
 from artemis.catalog.part import Catalog
 from artemis.changes import OWN, ChangeHistory, Compacted
-from artemis.checks.part import Health
-from artemis.model import InstanceKey, canonical, is_available
+from artemis.checks.part import HealthChecks
+from artemis.model import InstanceKey, canonical, is_serving
 from artemis.outcomes import Configured, RefusalReason, Refused, Stored
 from artemis.part import Ledger, Part, Plan, Section, SectionReader, State
 from artemis.regions.commands import ALL_SERVICES, POLICIES_MAX, POLICY_REGIONS_MAX, SetFailover
 from artemis.regions.ids import plain_id, suffix_of
 from artemis.regions.imports import Imports, LinkLedger
 from artemis.traffic.model import Author, FailoverChange
-from artemis.traffic.part import Management
+from artemis.traffic.part import Traffic
 from artemis.traffic.sweep import weight
 
 # These constants are part of the log format.
@@ -94,7 +94,7 @@ class Failover(Part):
         self._catalog = state.part(Catalog)
         self._copies = self._catalog.copies
         self._imports = state.part(Imports)
-        self._census = state.part(Health).census
+        self._census = state.part(HealthChecks).census
         self._reserved = state.reserved
         self.policies: dict[str, Policy] = {}
         """By canonical service id or ``ALL_SERVICES``, the oldest first. Read only."""
@@ -156,7 +156,7 @@ class Failover(Part):
         else:
             return Configured(state.revision)
         subject = FailoverChange(service_id, command.regions, command.min_up)
-        state.part(Management).log.write(subject, "set" if command.regions else "unset", by)
+        state.part(Traffic).log.write(subject, "set" if command.regions else "unset", by)
         if service_id == ALL_SERVICES:
             self._queue_all(command.regions)
         else:
@@ -301,7 +301,7 @@ class Failover(Part):
             if record.source != "own" or epoch in service.hidden:
                 continue
             if epoch not in held_leases.until_ms_by_id and epoch not in held_checks.until_ms_by_id:
-                count += is_available(record.instance)
+                count += is_serving(record.instance)
                 if count >= enough:
                     break
         return count, reads
@@ -336,7 +336,7 @@ class Failover(Part):
         """Add, update or remove the failover record of the imported instance with this key."""
         service_id, index = plain_id(key.service_id), self._copies.index_of(key.service_id)
         source = index.find(key)
-        is_up = source is not None and not index.hides(source) and is_available(source.instance)
+        is_up = source is not None and not index.hides(source) and is_serving(source.instance)
         if source is not None and is_up and suffix_of(key.service_id) in self.regions_of(service_id):
             instance = source.instance
             self._copies.put_failover(source, instance.replace(service_id=plain_id(instance.service_id)), state)

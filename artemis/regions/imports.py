@@ -13,7 +13,7 @@ from artemis.catalog import section
 from artemis.catalog.part import Catalog, InstanceLedger
 from artemis.catalog.services import ServiceIndex, ServiceView
 from artemis.errors import DataDamaged
-from artemis.model import Instance, InstanceKey, NativeRegistration, Record, encode_instance, identity, key_of
+from artemis.model import ForeignRegistration, Instance, InstanceKey, Record, encode_instance, identity, key_of
 from artemis.outcomes import Configured, Imported, Outcome, RefusalReason, Refused, Stored
 from artemis.part import Ledger, Part, Plan, Section, SectionReader, State
 from artemis.regions.commands import (
@@ -32,7 +32,7 @@ from artemis.regions.commands import (
     RemoteDelete,
 )
 from artemis.regions.ids import imported_instance, imported_key, is_region_name
-from artemis.traffic.part import Management
+from artemis.traffic.part import Traffic
 
 STALE_AFTER_MS = 15_000
 """A link becomes stale this long, on the lease clock, after its copy was last confirmed as up to date. Part of the log
@@ -83,11 +83,11 @@ class _Write(NamedTuple):
     key: InstanceKey
     instance: Instance | None = None
     encoded: bytes = b""
-    native: NativeRegistration | None = None
+    foreign: ForeignRegistration | None = None
 
     @property
     def size(self) -> int:
-        return len(self.encoded) + (0 if self.native is None else self.native.size)
+        return len(self.encoded) + (0 if self.foreign is None else self.foreign.size)
 
 
 class LinkLedger(Ledger):
@@ -145,7 +145,7 @@ class Imports(Part):
         record = self._copies.indexes[name].find(write.key)
         if record is None:
             return write.instance is not None
-        return (record.encoded, record.native) != (write.encoded, write.native)
+        return (record.encoded, record.foreign) != (write.encoded, write.foreign)
 
     @property
     def records_digest(self) -> int:
@@ -181,7 +181,7 @@ class Imports(Part):
             return "invalid"
         if len(self.by_name) >= IMPORTS_MAX:
             return "quota"
-        logical = state.part(Management).routing.logical
+        logical = state.part(Traffic).routing.logical
         ids = chain.from_iterable((key.service_id, key.name) for key in logical)
         in_use = self._catalog.uses_suffix(name) or any(each.endswith(f"@{name}") for each in ids)
         return "reserved" if in_use else None
@@ -226,7 +226,7 @@ class Imports(Part):
             return Refused(state.revision, "quota")
         for write in writes:
             if write.instance is not None:
-                self._copies.put_import(write.instance, write.encoded, write.native, state)
+                self._copies.put_import(write.instance, write.encoded, write.foreign, state)
             elif (record := index.find(write.key)) is not None:
                 self._copies.remove_import(record, None, state)
         deletes = sum(isinstance(change, RemoteDelete) for change in batch.changes)
@@ -252,8 +252,8 @@ class Imports(Part):
             return _Write(imported_key(identity(key.region_id, key.service_id, key.instance_id), region))
         instance = imported_instance(change.instance, region)
         # The exporter sends only instances that it lists, so the copy is never drained.
-        native = None if change.native is None else replace(change.native, drained=False)
-        write = _Write(key_of(instance), instance, encode_instance(instance), native)
+        foreign = None if change.foreign is None else replace(change.foreign, drained=False)
+        write = _Write(key_of(instance), instance, encode_instance(instance), foreign)
         # The ``@region`` suffixes do not count, so that regions with the same quota accept the same instances.
         most = self._catalog.quota.instance_bytes
         too_large = write.size > most and write._replace(encoded=encode_instance(change.instance)).size > most

@@ -12,7 +12,7 @@ import msgspec
 
 from artemis import formats
 from artemis.catalog.part import Catalog
-from artemis.checks.part import Health, check_quotas
+from artemis.checks.part import HealthChecks, check_quotas
 from artemis.checks.table import probe_rate_of
 from artemis.coordination.sessions import Sessions
 from artemis.keys.part import Keys
@@ -89,7 +89,7 @@ class Teams(Part):
         return {name: teams[name] for name in sorted(teams) if teams[name] != Team(NO_TEAM)}
 
     def _replace_all(self, teams: Mapping[str, Team], state: State) -> None:
-        state.accounts = state.part(Health).table.accounts = self.accounts_for(teams, state) if teams else None
+        state.accounts = state.part(HealthChecks).table.accounts = self.accounts_for(teams, state) if teams else None
         self.by_name = teams
         self.name_count = sum([team.name_count for team in teams.values()])
         self.checksum = crc32(msgspec.msgpack.encode(list(teams.values()))) if teams else 0
@@ -140,7 +140,7 @@ def cluster_quotas(state: State) -> Amounts:
 
 def cluster_usage(state: State) -> Amounts:
     """What all names together use of each quota."""
-    catalog, checks, keys = state.part(Catalog), state.part(Health).table, state.part(Keys)
+    catalog, checks, keys = state.part(Catalog), state.part(HealthChecks).table, state.part(Keys)
     return {
         "instances": catalog.own_count,
         "bytes": catalog.own_bytes,
@@ -166,7 +166,7 @@ def _count_services(teams: Sequence[Team], accounts: Accounts, state: State) -> 
         used = accounts.by_team[name].used
         used["instances"] += count
         used["bytes"] += size
-    for check in state.part(Health).table.by_id.values():
+    for check in state.part(HealthChecks).table.by_id.values():
         if (name := owners.team_of(check.key.service_id)) != NO_TEAM:
             used = accounts.by_team[name].used
             used["checks"] += 1

@@ -24,7 +24,7 @@ from artemis.catalog.copies import is_held_copy
 from artemis.catalog.machines import counted_address
 from artemis.catalog.part import Catalog, machine_bucket
 from artemis.catalog.services import ServiceView
-from artemis.model import Instance, InstanceKey, Record, canonical, is_available
+from artemis.model import Instance, InstanceKey, Record, canonical, is_serving
 from artemis.outcomes import Refused, Shortfall
 from artemis.part import State
 from artemis.traffic.model import Target
@@ -38,7 +38,7 @@ SERVICES_NAMED_MAX = 100
 
 
 class PullOuts(Protocol):
-    """The part of ``Management`` that ``MinimumCheck`` uses."""
+    """The part of ``Traffic`` that ``MinimumCheck`` uses."""
 
     routing: Routing
 
@@ -214,8 +214,8 @@ class MinimumCheck:
             if alarms and record.source == "own" and alarms.verdict_of(instance, record.service_id) == "failing":
                 return False
             if not self._sweep:  # no sweep is pending, so the record's flags are current, and much cheaper to test
-                return is_available(instance) and not view.is_pulled_out(record)
-        return is_available(instance) and not self._pull_outs.hides(instance, instance.key)
+                return is_serving(instance) and not view.is_pulled_out(record)
+        return is_serving(instance) and not self._pull_outs.hides(instance, instance.key)
 
     def _is_held(self, record: Record) -> bool:
         if record.source != "own":

@@ -115,11 +115,11 @@ class _GrowthLedger(Ledger):
     growth = 0
 
     def refusal(self, plan: Plan, state: State) -> RefusalReason | None:
-        is_full = self.growth > 0 and state.part(Management).used_bytes + self.growth > SIZE_BYTES_MAX
+        is_full = self.growth > 0 and state.part(Traffic).used_bytes + self.growth > SIZE_BYTES_MAX
         return "management-quota" if is_full else None
 
 
-class Management(Part):
+class Traffic(Part):
     """The part that holds what operators have set."""
 
     name = "management"

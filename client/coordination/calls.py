@@ -115,15 +115,15 @@ def renewal(
 
 
 def session_poll(
-    factory: CallFactory, session_id: str, headers: Mapping[str, str], since: int, *, wait_s: float, slack_s: float
+    factory: CallFactory, session_id: str, headers: Mapping[str, str], since: int, *, wait_s: float, margin_s: float
 ) -> Call[SessionResponse]:
-    """Build one attempt at a long poll, which fails if it takes ``slack_s`` seconds longer than ``wait_s``."""
+    """Build one attempt at a long poll, which fails if it takes ``margin_s`` seconds longer than ``wait_s``."""
     policy = replace(
         factory.policy,
-        budget_s=wait_s + slack_s,
+        budget_s=wait_s + margin_s,
         attempts_max=1,
-        connect_timeout_s=slack_s / 4,
-        read_timeout_s=wait_s + slack_s * 3 / 4,
+        connect_timeout_s=margin_s / 4,
+        read_timeout_s=wait_s + margin_s * 3 / 4,
     )
     return factory.new_call(
         "watch of a session",
@@ -131,7 +131,7 @@ def session_poll(
         make_plain_parser(SessionResponse),
         headers=headers,
         policy=policy,
-        node_budget_ms=max(1, int(slack_s * 600)),
+        node_budget_ms=max(1, int(margin_s * 600)),
         interruptible=True,
         wait_ms=int(wait_s * 1000),
     )

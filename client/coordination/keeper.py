@@ -305,7 +305,7 @@ class SessionKeeper:
             if self.was_released or self._is_closing or runtime.is_closed:
                 return
             call = calls.session_poll(
-                client.factory, self.id, self.token_headers, self._revision, wait_s=STOP_S_MAX, slack_s=STOP_S_MAX
+                client.factory, self.id, self.token_headers, self._revision, wait_s=STOP_S_MAX, margin_s=STOP_S_MAX
             )
             outcome = await runtime.attempt(client.connection.call(call))
             if isinstance(outcome, BaseException):
@@ -362,7 +362,7 @@ class SessionKeeper:
             revision,
             wait_s=min(max(0.001, self._until_renewal_s), POLL_S_MAX),
             # A node that hangs may delay the next renewal only by this much.
-            slack_s=min(self._ttl_s / 8, client.factory.policy.read_timeout_s),
+            margin_s=min(self._ttl_s / 8, client.factory.policy.read_timeout_s),
         )
         self._observe((await client.connection.call(call, self.ended)).session)
         # Avoid a busy loop if the node limits long polls to as little as 1 ms.

@@ -17,7 +17,7 @@ from artemis.client.discovery.candidates import CandidateQueue, Order
 from artemis.client.discovery.outliers import Address, FailureTracker, address_of
 from artemis.client.results import RoutedGroup
 from artemis.errors import InvalidInput
-from artemis.model import Instance, InstanceKey, canonical, is_available
+from artemis.model import Instance, InstanceKey, canonical, is_serving
 from artemis.regions.ids import suffix_of
 from artemis.traffic.weights import Rule, TrafficSplit, WeightedGroup, group_name, integer_weights, own_weight
 
@@ -91,7 +91,7 @@ class Balancer:
         """Return the serving instances, or all of them."""
         if any_status not in self._instances:
             self._instances[any_status] = tuple(
-                [instance for instance in self.by_key.values() if any_status or is_available(instance)]
+                [instance for instance in self.by_key.values() if any_status or is_serving(instance)]
             )
         return self._instances[any_status]
 
@@ -206,7 +206,7 @@ class Balancer:
             found = (
                 (instance, own_weight(instance))
                 for instance in self.by_key.values()
-                if (any_status or is_available(instance)) and (not zone or self._zone_of(instance) == zone)
+                if (any_status or is_serving(instance)) and (not zone or self._zone_of(instance) == zone)
             )
             rotation = self._rotations.setdefault((any_status, zone), WeightedRoundRobin(found))
         return rotation
@@ -272,7 +272,7 @@ class RouteBalancer:
         split = TrafficSplit(_rule_of(self._name, self._groups, instances.values()))
         members: dict[str, dict[InstanceKey, Instance]] = {}
         for key, instance in instances.items():
-            if any_status or is_available(instance):
+            if any_status or is_serving(instance):
                 for pool in split.add(instance, own_weight(instance), is_failover=self._everyone.is_failover(instance)):
                     members.setdefault(pool, {})[key] = instance
         shares = split.pool_shares()

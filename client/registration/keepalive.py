@@ -213,11 +213,11 @@ class LeaseKeeper:
             events = self._scheduler.expire(now)
             batch = self._scheduler.take(now)
             delay_s = None if batch else self._scheduler.delay_s(now)
-            slack_s = self._scheduler.slack_s(now)
+            time_left_s = self._scheduler.time_left_s(now)
         await self._notify(events)
         if batch is not None:
             await self._run_batch(batch)
-        elif not await self._connection.discover_members(slack_s):
+        elif not await self._connection.discover_members(time_left_s):
             if not self._is_idle.is_set():  # a redundant ``set`` would signal the event's waiters again
                 self._is_idle.set()
             await self._runtime.wait(self._wake, delay_s)

@@ -14,7 +14,7 @@ most a tenth of its interval, so that it does not have to wait at the node.
 
 A failed renewal is always retried before the lease expires. Every backoff shrinks as the lease nears its end
 (``Lease.backoff_s_max``), and no other request of the heartbeat loop delays a renewal by more than a sixth of its TTL
-(``HeartbeatScheduler.slack_s``).
+(``HeartbeatScheduler.time_left_s``).
 
 No lease is lost silently: leaving ``active`` always produces a ``LeaseEvent``.
 """
@@ -253,7 +253,7 @@ class HeartbeatScheduler:
         next_at = min([min(lease.due_at, lease.lost_at) for lease in self._leases.values()], default=math.inf)
         return max(0.0, next_at - now) if next_at < math.inf else None
 
-    def slack_s(self, now: float) -> float:
+    def time_left_s(self, now: float) -> float:
         """Seconds that the heartbeat loop may spend on a request without endangering the leases that wait for it."""
         active = [lease for lease in self._leases.values() if lease.state == "active"]
         return min([max(0.0, lease.due_at - now) + lease.ttl_s / 6 for lease in active], default=math.inf)
@@ -367,7 +367,7 @@ class HeartbeatScheduler:
             # or a lease has to be reported as lost.
             next_at = min([min(lease.due_at, lease.lost_at) for lease in self._leases.values()], default=math.inf)
             budget_s = max(budget_s, min(1.5 * budget_s, next_at - now))
-        return HeartbeatBatch(kind, taken, min(budget_s, self.slack_s(now)))
+        return HeartbeatBatch(kind, taken, min(budget_s, self.time_left_s(now)))
 
     def _acknowledged(self, lease: Lease, batch: HeartbeatBatch, began_at: float, jitter: float) -> list[LeaseEvent]:
         was_lost = lease.state == "lost"

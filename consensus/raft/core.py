@@ -187,10 +187,10 @@ class RaftCore(TypedSyncObj):
             self.replication.rewind_closed_windows()
             self._staleness.on_applied(self._SyncObj__raftLastApplied)
 
-    def set_slack(self, slack: float) -> None:
-        """Lengthen the election timeouts and the quorum timeout by ``slack`` seconds."""
-        if slack != self.elections.slack:
-            self.elections.set_slack(slack)
+    def set_timeout_extension(self, timeout_extension: float) -> None:
+        """Lengthen the election timeouts and the quorum timeout by ``timeout_extension`` seconds."""
+        if timeout_extension != self.elections.timeout_extension:
+            self.elections.set_timeout_extension(timeout_extension)
             self._quorum_until = float("-inf")
 
     def on_stalled(self) -> None:

@@ -50,7 +50,7 @@ class Elections:
     _transfer_term: int | None = None  # the term whose leader has asked this node to take over
     transfer: bool = False
     """True while this node campaigns because of a leadership transfer."""
-    slack: float = 0.0
+    timeout_extension: float = 0.0
     """Seconds that are added to every timeout while members are busy or far apart (``pace``)."""
     vote_seconds: float = 0.0
     """How long a slow quorum may take to return its votes (``pace``). 0 if it is fast."""
@@ -61,13 +61,13 @@ class Elections:
 
     @property
     def timeout(self) -> float:
-        """The minimum election timeout in seconds, including the slack."""
-        return self.timing.election_timeout_ms_min / 1000 + self.slack
+        """The minimum election timeout in seconds, including the timeout extension."""
+        return self.timing.election_timeout_ms_min / 1000 + self.timeout_extension
 
-    def set_slack(self, seconds: float) -> None:
-        """Change the slack, also for the timeout that is running."""
-        self.raft.election_deadline += seconds - self.slack
-        self.slack = seconds
+    def set_timeout_extension(self, seconds: float) -> None:
+        """Change the timeout extension, also for the timeout that is running."""
+        self.raft.election_deadline += seconds - self.timeout_extension
+        self.timeout_extension = seconds
         self.raft.set_election_timeouts(self.timeout, self.timing.election_timeout_ms_max / 1000 + seconds)
 
     @property
@@ -205,7 +205,7 @@ class Elections:
         self._end_prevote()
         self._yielded_at = self.clock()
         # The wait is random. Otherwise all voters would campaign at once if a slow disk delays the peer's vote request.
-        wait = (self.raft.random_timeout() - self.slack) / 4
+        wait = (self.raft.random_timeout() - self.timeout_extension) / 4
         self.raft.election_deadline = max(self.raft.election_deadline, self.clock() + wait)
 
     def on_vote_request(self, peer: str, message: VoteRequest) -> None:

@@ -20,11 +20,11 @@ from artemis.consensus.raft.elections import Elections
 from artemis.consensus.raft.staleness import StalenessBound
 from artemis.consensus.raft.syncobj import TypedSyncObj
 from artemis.consensus.storage.journal import Journal
-from artemis.consensus.timer import LONG_STALL_SECONDS
+from artemis.consensus.timer import LONG_STALL_S
 
 NO_REPLY = ReplyFields(1, success=False, reset=False)
 
-STALL_GAP_US = LONG_STALL_SECONDS / 2 * 1_000_000
+STALL_GAP_US = LONG_STALL_S / 2 * 1_000_000
 """If the timestamps of two consecutive leader messages are further apart, the leader's event loop may have stalled."""
 
 

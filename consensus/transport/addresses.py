@@ -13,7 +13,7 @@ import ipaddress
 import socket
 from collections.abc import Callable
 
-LEARNED_SECONDS = 60.0
+LEARNED_S = 60.0
 """How long a learned address is dialed. After that it may belong to an unrelated machine."""
 
 LEARNED_MAX = 4
@@ -85,7 +85,7 @@ class PeerAddresses:
         """Add a candidate, or extend its life. Returns whether it is new."""
         now = self._clock()
         is_new = self._learned.pop(address, now) <= now
-        self._learned[address] = now + LEARNED_SECONDS
+        self._learned[address] = now + LEARNED_S
         if len(self._learned) > LEARNED_MAX:
             del self._learned[next(iter(self._learned))]
         return is_new

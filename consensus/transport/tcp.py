@@ -45,7 +45,7 @@ from artemis.errors import InvalidInput
 _log = logging.getLogger("artemis.consensus.links.tcp")
 
 
-SECOND_PROCESS_SECONDS = 10.0
+SECOND_PROCESS_S = 10.0
 """How long a starting node waits for another process with its id to disappear before it gives up. Peers need less than
 this to notice that an earlier process has ended, even after a power cut."""
 
@@ -141,7 +141,7 @@ class TcpTransport:
     async def refuse_second_process(self) -> None:
         """Raise ``InvalidInput`` if a peer is connected to another process with this node's id."""
         loop = asyncio.get_running_loop()
-        log, deadline = RateLimitedLog(_log, loop.time), loop.time() + SECOND_PROCESS_SECONDS
+        log, deadline = RateLimitedLog(_log, loop.time), loop.time() + SECOND_PROCESS_S
         while RefusalReason.SECOND_PROCESS in await asyncio.gather(*map(self._refusal, self._addresses)):
             if loop.time() >= deadline:
                 raise InvalidInput("node_id", "another process runs with this id; the other members log its address")

@@ -51,7 +51,7 @@ def pages(caller, path, between=lambda: None, **query):
 
 def test_every_write_names_its_actor_and_no_renewal_does(monkeypatch):
     node = Node(monkeypatch, AccessSettings(mode="enforce"))
-    revision, log_rows = node.member.registry.revision, len(node.member.registry.management.log)
+    revision, log_rows = node.member.registry.revision, len(node.member.registry.traffic.log)
     entries = len(node.cluster.log)
     monkeypatch.setattr(Principal, "actor", ANN)
     for write in WRITES:
@@ -72,7 +72,7 @@ def test_every_write_names_its_actor_and_no_renewal_does(monkeypatch):
             *(each for each in registry.sessions.events.since(revision) if each.type not in ("granted", "revoked")),
             *registry.keys.changes.since(revision),
             *(each for each in registry.tombstones.by_key.values() if each.revision > revision),
-            *(row.by for row in registry.management.log.rows()[log_rows:]),
+            *(row.by for row in registry.traffic.log.rows()[log_rows:]),
         ]
         assert [each for each in events if each.actor != expected] == [], write
         removals = {each.revision for each in changes if each.type != "reload" and each.removed}

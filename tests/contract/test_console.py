@@ -335,7 +335,7 @@ def test_without_fetch_metadata_the_origin_of_a_form_decides() -> None:
 
 
 def test_open_pages_hear_of_changes_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(live, "POLL_SECONDS", 3600)
+    monkeypatch.setattr(live, "POLL_S", 3600)
     console = Console()
     console.register()
     following = live.ChangeNotifier(console.node)
@@ -361,7 +361,7 @@ def test_open_pages_hear_of_changes_once(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_all_who_look_at_a_page_share_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(site, "RENDER_CACHE_SECONDS", 3600)  # a busy machine may need longer than the default
+    monkeypatch.setattr(site, "RENDER_CACHE_S", 3600)  # a busy machine may need longer than the default
     console = Console()
     console.register()
     rendered: list[str] = []

@@ -134,7 +134,7 @@ def test_an_identical_registration_outlasts_the_pending_removal_of_its_node(api,
         asyncio.run(cluster["n1"].propose(Transaction((), (DeleteNode(A),)), timeout_ms=1_000))
         a.register().raise_for_status()
     cluster.advance(1)
-    assert (len(cluster["n1"].registry.nodes.sweep), addresses(api)) == (0, [A])
+    assert (len(cluster["n1"].registry.consul_nodes.sweep), addresses(api)) == (0, [A])
 
 
 def test_an_identical_registration_undoes_what_another_protocol_has_changed(api, a):
@@ -217,7 +217,7 @@ def test_checks_become_definitions(a, cluster):
     tcp = {"TCP": f"{A}:5432", "FailuresBeforeCritical": 3, "SuccessBeforePassing": 2, "Timeout": "5m"}
     grpc = {"GRPC": f"{A}:50051/orders", "GRPCUseTLS": True, "TLSServerName": "orders.test"}
     assert a.register(Check=None, Checks=[each | {"Interval": "10ms"} for each in (http, tcp, grpc)]).status_code == 200
-    http, tcp, grpc = (each.definition for each in cluster["n1"].registry.health.table.by_id.values())
+    http, tcp, grpc = (each.definition for each in cluster["n1"].registry.checks.table.by_id.values())
     assert (http.method, http.headers, http.tls_skip_verify) == ("HEAD", (("X", "1"), ("X", "2")), True)
     assert (http.interval_ms, http.timeout_ms, http.failures, http.initial) == (1_000, 10_000, 1, "starting")
     assert (tcp.address, tcp.failures, tcp.passes, tcp.timeout_ms) == (f"{A}:5432", 3, 2, 60_000)
@@ -227,7 +227,7 @@ def test_checks_become_definitions(a, cluster):
 def test_options_of_later_versions_become_part_of_the_definition(a, cluster):
     check = {"HTTP": f"http://{A}/", "Interval": "1s", "TTL": "0s", "Timeout": "-1s", "FailuresBeforeCritical": 3}
     assert a.register(Check=check | {"DisableRedirects": True, "FailuresBeforeWarning": 2}).status_code == 200
-    (stored,) = (each.definition for each in cluster["n1"].registry.health.table.by_id.values())
+    (stored,) = (each.definition for each in cluster["n1"].registry.checks.table.by_id.values())
     assert (stored.follow_redirects, stored.warning_failures, stored.timeout_ms) == (False, 2, 10_000)
     assert "must not exceed" in a.register(Check=check | {"FailuresBeforeWarning": 4}).json()["message"]
 

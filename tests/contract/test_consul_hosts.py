@@ -475,7 +475,7 @@ def test_a_former_host_leaves_nothing_behind_when_its_node_is_removed(a, cluster
         a.register()
         undeclare(a, f"host-{number}")
         put(a, "catalog/deregister", {"Node": f"host-{number}"}).raise_for_status()
-    hosts = cluster["n1"].registry.nodes.hosts
+    hosts = cluster["n1"].registry.consul_nodes.hosts
     assert (hosts.address_by_name, hosts.name_by_address, hosts.ever_declared(A), hosts.digest) == ({}, {}, [], 0)
     assert a.api.post("/api/hosts/undeclare", {"name": "host-0"}).status_code == 404
     a.register()

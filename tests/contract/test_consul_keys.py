@@ -219,7 +219,7 @@ def test_a_request_waits_through_an_election(cluster, consul, request_):
 
 def test_a_holder_that_watches_a_member_learns_that_it_is_cut_off(cluster, consul, monkeypatch):
     monkeypatch.setattr(coordination, "LEADER_CHECK_S", 0.02)
-    monkeypatch.setattr(coordination, "PATIENCE_MS_MIN", 1)
+    monkeypatch.setattr(coordination, "LEADER_WAIT_MS_MIN", 1)
     consul.put("a")
     path = f"kv/a?consistent&index={consul.index('kv/a')}"
 

@@ -141,7 +141,7 @@ def test_members_run_the_checks_of_a_node(a, cluster):
     a.register(Check=None)
     a.put("check/register", {"Name": "ssh", "TCP": f"{A}:22", "Interval": "1s", "Status": "passing"})
     registry = cluster["n1"].registry
-    (check,) = registry.health.table.by_id.values()
+    (check,) = registry.checks.table.by_id.values()
     assert registry.subject_of(check).ip == A
     assert [each["name"] for each in a.api.get("/api/checks").json()["checks"]] == ["ssh"]
     commit(cluster, Report("n1", (CheckResult(check.id, check.step, "fail", "refused"),), alone=True))
@@ -324,7 +324,7 @@ def test_a_token_removes_a_check_from_format_6_only_if_it_covers_the_node(path, 
     assert shared.seen("billing") == []
     shared.put(shared.admin, "agent/service/deregister/billing")
     assert shared.put(shared.shop, path, body) == 200
-    assert shared.site.node.registry.nodes.get(A) is None
+    assert shared.site.node.registry.consul_nodes.get(A) is None
 
 
 @pytest.mark.parametrize(("path", "expected"), [("register", [B]), ("deregister", [])])
@@ -497,9 +497,7 @@ def test_nodes_of_format_6_are_migrated_with_their_checks_and_maintenance(source
     assert len({node.registry.state_digest() for node in cluster.nodes.values()}) == 1
     assert (registry.whole_service("_consul-nodes"), registry.instance_count, max(counts) <= 200) == (None, 5, True)
     assert source == "backup" or (view_of(host), nodes(host)) == before
-    assert [each.name for row in registry.management.out_of_traffic() for each in row.operations] == [
-        "consul-maintenance"
-    ]
+    assert [each.name for row in registry.traffic.out_of_traffic() for each in row.operations] == ["consul-maintenance"]
     assert "_consul-nodes" not in host.api.get("/eureka/apps/delta").text.lower()
     assert addresses(host.api) == [A]
     Host(host.api, B).put("maintenance?enable=false")

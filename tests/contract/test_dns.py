@@ -381,7 +381,7 @@ def test_it_ends_with_its_node_which_may_start_again_at_once(monkeypatch: pytest
             writer.close()
             await writer.wait_closed()
 
-    monkeypatch.setattr("artemis.api.protocols.dns.node_client.REPORT_SECONDS", 1e6)
+    monkeypatch.setattr("artemis.api.protocols.dns.node_client.REPORT_S", 1e6)
     asyncio.run(run())
 
 
@@ -416,7 +416,7 @@ def test_a_new_process_takes_over(monkeypatch: pytest.MonkeyPatch) -> None:
         return started[-1]
 
     monkeypatch.setattr(subprocess, "Popen", start)
-    monkeypatch.setattr("artemis.api.jobs.supervisor.BACKOFF_SECONDS_MIN", 0.01)
+    monkeypatch.setattr("artemis.api.jobs.supervisor.BACKOFF_S_MIN", 0.01)
     asyncio.run(run())
 
 

@@ -35,7 +35,7 @@ def set_canary(linked, percent):
 
 def delete_rule(linked, request_id=None):
     result = operate(linked, "rules/delete", request_id, service_id="orders", rule="canary")
-    assert not linked.node.registry.management.routing.services()
+    assert not linked.node.registry.traffic.routing.services()
     return result
 
 

@@ -41,7 +41,7 @@ def observe(node, kind, reason=None, name="a"):
     """Two members report this result for every probed check of an instance, or of all if ``name`` is None."""
 
     async def report(member):
-        checks = [each for each in node.registry.health.table.by_id.values() if name in (None, each.key.instance_id)]
+        checks = [each for each in node.registry.checks.table.by_id.values() if name in (None, each.key.instance_id)]
         results = tuple(CheckResult(each.id, each.step, kind, reason) for each in checks)
         await node.propose(Report(member, results), timeout_ms=1_000)
 

@@ -153,7 +153,7 @@ def test_the_status_follows_the_check_that_the_metadata_asks_for(cluster, api):
 
     def probe(kind):
         ((status,),) = (record.health.checks for record in node.registry.whole_service("orders").all_records)
-        result = CheckResult(status.id, node.registry.health.table.by_id[status.id].step, kind, "refused")
+        result = CheckResult(status.id, node.registry.checks.table.by_id[status.id].step, kind, "refused")
         asyncio.run(node.propose(Report("n1", (result,), alone=True), timeout_ms=1_000))
 
     assert register(api, metadata={"artemis.check": "tcp"}).status_code == 204

@@ -99,18 +99,18 @@ def test_a_filter_that_timed_out_is_tried_again_although_the_service_is_unchange
         released.wait(30)
         return hide(service_id, instances)
 
-    monkeypatch.setattr(filters, "SECONDS_MAX", 0.01)
+    monkeypatch.setattr(filters, "TIMEOUT_S", 0.01)
     api = filtered(slow=slow_at_first)
     assert "draining" in api.get(f"/{path}").text
     released.set()
-    monkeypatch.setattr(filters, "SECONDS_MAX", 30)
+    monkeypatch.setattr(filters, "TIMEOUT_S", 30)
     assert "draining" in api.get(f"/{path}").text
-    clock[0] += filters.BACKOFF_SECONDS_MIN
+    clock[0] += filters.BACKOFF_S_MIN
     assert "draining" not in api.get(f"/{path}").text
 
 
 def test_a_filter_that_hangs_is_retried_with_backoff_on_a_bounded_number_of_threads(clock, monkeypatch, caplog):
-    monkeypatch.setattr(filters, "SECONDS_MAX", 0.01)
+    monkeypatch.setattr(filters, "TIMEOUT_S", 0.01)
     released, calls = threading.Event(), []
     api = filtered(hanging=lambda *_: calls.append(None) or released.wait(30))
     try:

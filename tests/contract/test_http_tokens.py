@@ -180,7 +180,7 @@ def test_nobody_makes_tokens_for_the_day_from_which_rights_are_enforced() -> Non
 
 
 def test_the_last_use_of_tokens_is_stored(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(authenticator, "USES_SECONDS", 0.0)
+    monkeypatch.setattr(authenticator, "USES_S", 0.0)
     site = Site()
     secrets = [site.token("read", token_id=token_id) for token_id in ("one", "two", "unused")]
 

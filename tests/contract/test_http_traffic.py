@@ -134,7 +134,7 @@ def test_a_retry_is_one_order_and_a_lost_answer_says_that_it_may_have_happened()
     assert answer.headers["x-artemis-outcome"] == "unknown"
     assert "may have happened" in answer.json()["response_status"]["error_message"]
     done(api.post("/api/pull-out", body, x_artemis_request_id="r1").json())
-    assert len(cluster["n1"].registry.management.log) == 1
+    assert len(cluster["n1"].registry.traffic.log) == 1
     answer = api.post("/api/bring-back", body, x_artemis_request_id="r1")
     assert answer.json()["response_status"]["status"] == "fail"
     assert listed(api) == []

@@ -168,12 +168,12 @@ def test_a_group_counts_once_for_each_rule_that_uses_it() -> None:
     rules = [PutRule("a", link.rule, None, "active", "s") for link in links]
     replica.propose(Manage((PutGroup(group, "1", None, "active"), *rules), Author()))
     tags = PutTags(group, {"a": "x" * 30_000})
-    check_cost(Manage((tags,), Author()), replica.registry.management)
+    check_cost(Manage((tags,), Author()), replica.registry.traffic)
     with pytest.raises(Rejected):
-        check_cost(Manage((tags, *links), Author()), replica.registry.management)
+        check_cost(Manage((tags, *links), Author()), replica.registry.traffic)
     replica.propose(Manage(tuple(links), Author()))
     with pytest.raises(Rejected):
-        check_cost(Manage((tags,), Author()), replica.registry.management)
+        check_cost(Manage((tags,), Author()), replica.registry.traffic)
 
 
 @pytest.mark.slow
@@ -182,7 +182,7 @@ def test_what_a_pull_out_of_a_machine_makes_again_is_bounded(monkeypatch: pytest
         return PutLogical(instance(service, str(number), ip=f"host-{number}"), None)
 
     def check(edit: Edit) -> None:
-        check_cost(Manage((edit,), Author()), replica.registry.management)
+        check_cost(Manage((edit,), Author()), replica.registry.traffic)
 
     replica = Replica()
     replica.propose(Manage(tuple(logical("ab"[number % 2], number) for number in range(6_000)), Author()))

@@ -16,9 +16,9 @@ OPEN_TO_ANY_REGION = replace(SETTINGS, any_region=True)
 def linked():
     """The test must change nothing."""
     linked = in_failover(settings=OPEN_TO_ANY_REGION)
-    before = linked.revision, len(linked.node.registry.management.operations)
+    before = linked.revision, len(linked.node.registry.traffic.operations)
     yield linked
-    assert (linked.revision, len(linked.node.registry.management.operations)) == before
+    assert (linked.revision, len(linked.node.registry.traffic.operations)) == before
 
 
 def failure_codes(response):

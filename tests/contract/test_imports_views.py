@@ -183,7 +183,7 @@ def test_eureka_lists_failover_instances_in_their_application():
 def test_eureka_passes_on_the_data_center_as_registered():
     linked, amazon = three_regions(), data_center("Amazon", {"availability-zone": "eu-west-1a"})
     fields = EurekaFields(complete=True, vip_address="shop", port=PortInfo(80, True), data_center_info=amazon)
-    linked.batch("eu", [RemotePut(at("eu", "WEB", machine_name="web.eu"), fields.to_native())])
+    linked.batch("eu", [RemotePut(at("eu", "WEB", machine_name="web.eu"), fields.to_foreign())])
     linked.policy("web", "eu")
     for path in ("apps", "apps?regions=eu", "vips/shop"):
         shown = applications(linked, path)[1]["WEB", "db-1@eu"]

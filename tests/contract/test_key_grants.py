@@ -87,10 +87,10 @@ def test_a_snapshot_has_the_grants_until_their_tokens_are_deleted(site):
     site.create("reader", read_keys=["db/"])
     registry = site.node.registry
     restored = snapshot.decode(frozen_bytes(registry))
-    assert restored.auth.key_grants["reader"] == registry.revision
+    assert restored.access.key_grants["reader"] == registry.revision
     assert restored.state_digest() == registry.state_digest()
     site.admin("tokens/delete", {"id": "reader"})
-    assert "reader" not in registry.auth.key_grants
+    assert "reader" not in registry.access.key_grants
 
 
 @pytest.mark.parametrize("is_stored", [False, True])

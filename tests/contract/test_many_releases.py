@@ -66,7 +66,7 @@ class Service:
             self.linked.remove(*instances(self.number - 1))
 
     def linked_groups(self):
-        (rule,) = self.linked.node.registry.management.routing.rules.values()
+        (rule,) = self.linked.node.registry.traffic.routing.rules.values()
         return {link.group.name for link in rule.links}
 
     def serving(self):
@@ -85,7 +85,7 @@ class Service:
 )
 def test_the_last_release_costs_no_more_than_the_twentieth(shift, count):
     service = Service()
-    management, log = service.linked.node.registry.management, service.linked.cluster.log
+    management, log = service.linked.node.registry.traffic, service.linked.cluster.log
 
     def cost():
         start = len(log)
@@ -145,7 +145,7 @@ def test_a_staged_weight_is_not_unlinked_unseen():
     service.release(KEPT_MAX)
     service.linked.commit(Manage((PutLink(CANARY, key(), 5),), JAVA))
     service.start_release()
-    rule = service.linked.node.registry.management.routing.rules.of_service("orders")[0]
+    rule = service.linked.node.registry.traffic.routing.rules.of_service("orders")[0]
     assert any(link.unreleased_weight == 5 for link in rule.links)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(former_groups, "KEPT_MAX", 1)
@@ -228,7 +228,7 @@ def test_a_rule_full_of_abandoned_releases_can_be_rolled_back_and_freed(crowded,
     elif remedy == "promote":
         service.change("rules/promote", group_id=group(0))
     else:
-        service.linked.commit(Manage(tuple(map(End, service.linked.node.registry.management.operations)), ARTEMIS))
+        service.linked.commit(Manage(tuple(map(End, service.linked.node.registry.traffic.operations)), ARTEMIS))
     service.start_release()
     service.canary(100)
     assert service.serving() == {group(service.number)}

@@ -32,7 +32,7 @@ def refuse_newer_commands(node):
 
 def assert_stored_in_the_newest_format(node):
     ((record,),) = (service.all_records for service in node.registry.frozen_services())
-    assert record.native is not None or record.health is not None
+    assert record.foreign is not None or record.health is not None
 
 
 @pytest.fixture

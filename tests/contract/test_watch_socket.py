@@ -252,7 +252,7 @@ BIG = "x" * 10_000
 
 
 def test_a_client_that_does_not_read_costs_a_bounded_buffer_for_a_bounded_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sockets, "SEND_SECONDS", 0.2)
+    monkeypatch.setattr(sockets, "SEND_S", 0.2)
 
     async def story() -> None:
         node = LoopbackCluster()["n1"]

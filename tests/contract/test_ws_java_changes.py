@@ -230,7 +230,7 @@ async def test_many_instances_too_long_for_the_client_are_one_reload_at_a_time()
 
 @pytest.mark.slow
 def test_a_client_that_takes_nothing_is_cut_and_others_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sockets, "SEND_SECONDS", 0.2)
+    monkeypatch.setattr(sockets, "SEND_S", 0.2)
 
     async def story() -> None:
         cluster = LoopbackCluster("n1")

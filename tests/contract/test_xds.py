@@ -34,8 +34,8 @@ def anyio_backend():
 
 @pytest.fixture(autouse=True)
 def quick_ticks(monkeypatch):
-    monkeypatch.setattr(process, "TICK_SECONDS", 0.02)
-    monkeypatch.setattr(publisher, "SWEEP_SECONDS", 0.02)
+    monkeypatch.setattr(process, "TICK_S", 0.02)
+    monkeypatch.setattr(publisher, "SWEEP_S", 0.02)
 
 
 def instance(number, service_id="orders", weight=None, **fields):
@@ -260,7 +260,7 @@ async def test_envoy_learns_all_clusters_and_keeps_one_for_a_while(site, monkeyp
     await site.register(instance(4, "Stock"))
     assert sorted(resources_of(await stream.receive())) == ["orders", "stock"]
     assert sorted(await stream.ask(CLUSTER, ["*", "stock", "stock@eu"])) == ["orders", "stock", "stock@eu"]
-    monkeypatch.setattr(publisher, "LINGER_SECONDS", 0)
+    monkeypatch.setattr(publisher, "LINGER_S", 0)
     assert sorted(resources_of(await stream.receive())) == ["stock", "stock@eu"]
 
 
@@ -305,8 +305,8 @@ async def test_a_node_that_is_not_ready_closes_its_port_and_sends_nothing(unstar
 async def test_a_stalled_node_loses_its_streams(site, monkeypatch):
     stream = site.stream()
     await stream.follow("orders")
-    monkeypatch.setattr(server, "TICK_SECONDS", 0.01)
-    monkeypatch.setattr(process, "TICK_SECONDS", 3600)
+    monkeypatch.setattr(server, "TICK_S", 0.01)
+    monkeypatch.setattr(process, "TICK_S", 3600)
     assert await stream.status() == ("UNAVAILABLE", "this node does not respond")
 
 
@@ -342,8 +342,8 @@ async def test_an_outdated_node_closes_its_port_only_if_another_member_is_ready(
 
     monkeypatch.setattr(server, "_stop", stop_and_record)
     monkeypatch.setattr(process, "find_alternative", find_alternative)
-    monkeypatch.setattr(process, "PROBE_SECONDS", 0.02)
-    monkeypatch.setattr(server, "MOVE_SECONDS", 3600 if alternative == "ready" else 0.3)
+    monkeypatch.setattr(process, "PROBE_S", 0.02)
+    monkeypatch.setattr(server, "MOVE_S", 3600 if alternative == "ready" else 0.3)
     site.node.apply_lag_ms = 60_000
     await site.start()
     stream = site.stream()
@@ -381,7 +381,7 @@ async def test_a_member_is_ruled_out_only_by_its_response_or_a_refused_connectio
         writer.write(response)
         writer.close()
 
-    monkeypatch.setattr(alternatives, "TIMEOUT_SECONDS", 30)
+    monkeypatch.setattr(alternatives, "TIMEOUT_S", 30)
     dead, alive = free_ports(2)
     async with await asyncio.start_server(respond, "127.0.0.1", alive):
         urls = [f"http://127.0.0.1:{port}" for port in (dead, alive, dead)]
@@ -408,11 +408,11 @@ async def test_a_token_may_come_in_the_node_metadata(unstarted, monkeypatch):
     (finding,) = site.process.findings()
     assert finding.message.startswith("the xDS client 'tester' at 127.0.0.1 was refused with UNAUTHENTICATED")
     assert reader not in finding.message
-    monkeypatch.setattr(service, "PROBLEM_SECONDS", 0)
+    monkeypatch.setattr(service, "PROBLEM_S", 0)
     await until_async(lambda: not list(site.process.findings()))
 
     # A stream that sends nothing is judged by its headers.
-    monkeypatch.setattr(service, "FIRST_REQUEST_SECONDS", 0.01)
+    monkeypatch.setattr(service, "FIRST_REQUEST_S", 0.01)
     late = site.stream(token=reader)
     assert (await site.stream().status())[0] == "UNAUTHENTICATED"
     assert await late.follow("a") == []

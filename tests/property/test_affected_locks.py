@@ -32,7 +32,7 @@ def target_of(who):
 def random_command(rng, registry):
     who, lock = rng.choice(FLEET), rng.choice(list(LIMITS))
     session = f"{who.instance_id}-{rng.randrange(2)}"
-    node_checks = [check.id for check in registry.health.table.by_id.values() if check.node_name]
+    node_checks = [check.id for check in registry.checks.table.by_id.values() if check.node_name]
     node_check = NodeCheck(Check("alive"), definition=TTL, initial="passing")
     weighted = [
         (8, Acquire(lock, session, limit=LIMITS[lock], instance=who.key, standby=rng.random() < 0.3)),

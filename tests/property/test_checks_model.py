@@ -23,7 +23,7 @@ from artemis.checks.definitions import SILENCE_REASONS
 from artemis.commands import Proposal
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
-from artemis.model import NativeRegistration
+from artemis.model import ForeignRegistration
 from artemis.part import StateLimits
 from artemis.registry import Registry
 from artemis.traffic.edits import Begin, End, Manage
@@ -58,7 +58,7 @@ class Run:
     def command(self):
         pick, who = self.random.choice, self.random.choice(INSTANCES)
         checks = tuple(self.random.sample(DEFINITIONS, pick((0, 1, 1, 1, 2))))
-        native = pick((None, NativeRegistration("consul", b"x" * pick((1, 2)))))
+        native = pick((None, ForeignRegistration("consul", b"x" * pick((1, 2)))))
         record = self.registry.find(who.key)
         match pick(["register"] * 3 + ["probe"] * 12 + ["ttl"] * 3 + ["edit", "pull", "other"]):
             case "register":
@@ -79,7 +79,7 @@ class Run:
 
     def results(self):
         pick = self.random.choice
-        for check in self.registry.health.table.by_id.values():
+        for check in self.registry.checks.table.by_id.values():
             if self.random.random() < 0.3:
                 kind = pick(("pass", "pass", "warn", "fail", "fail", "fail", "fail", "remove"))
                 reason = pick(("timeout", "timeout", "refused")) if kind in ("fail", "remove") else None
@@ -87,7 +87,7 @@ class Run:
 
     def step(self, command):
         registry = self.registry
-        checks, revision = dict(registry.health.table.by_id), registry.revision
+        checks, revision = dict(registry.checks.table.by_id), registry.revision
         records = {each.key: registry.find(each.key) for each in INSTANCES}
         self.clock_ms += self.random.choice((0, 0, 100, 1_000, 4_000, 4_000, 30_000))
         index = registry.applied_index + 1
@@ -114,17 +114,17 @@ class Run:
         for each in INSTANCES:
             if (record := registry.find(each.key)) is None:
                 continue
-            checks, view = registry.health.checks_of(record), registry.whole_service(each.service_id)
+            checks, view = registry.checks.checks_of(record), registry.whole_service(each.service_id)
             check_count += len(checks)
             verdicts = {check.verdict for check in checks}
-            pulled_out = registry.management.hides(each, each.key)
+            pulled_out = registry.traffic.hides(each, each.key)
             if verdicts <= {"passing", "warning", "held"} and not pulled_out:
                 listed.add(each.key)
             assert view.is_pulled_out(record) == pulled_out
             assert "held" not in verdicts or record.lease_id in view.held
             assert record.lease_id not in view.held or "held" in verdicts or not record.permanent
             assert [check.status for check in checks] == list(record.health.checks if record.health else ())
-        assert check_count == len(registry.health.table.by_id)
+        assert check_count == len(registry.checks.table.by_id)
         assert {record.key for view in registry.services() for record in view.records} == listed
         for change in registry.changes_since(revision):
             assert (change.key in self.watched) == (change.type != "new")
@@ -138,7 +138,7 @@ class Run:
 
     def verify_transitions(self, before):
         """A probed check fails only on the word of two members, and only silence is held, for a bounded time."""
-        for check in self.registry.health.table.by_id.values():
+        for check in self.registry.checks.table.by_id.values():
             former = before.get(check.id)
             if former is not None and former.verdict != check.verdict:
                 self.seen[check.verdict] += 1

@@ -107,7 +107,7 @@ def test_instances_follow_their_nodes_on_every_member(older, commands, room):
     assert registry.whole_service("_consul-nodes") is None
     records = [(view, record) for view in registry.frozen_services() for record in view]
     for view, record in records:
-        node = registry.nodes.get(record.instance.machine_name or record.instance.ip)
+        node = registry.consul_nodes.get(record.instance.machine_name or record.instance.ip)
         checks = [] if node is None else node.checks
         statuses = {each.current for each in checks if not each.scope or record.service_id in each.scope}
         is_out = "critical" in statuses or (node is not None and node.maintenance is not None)
@@ -115,12 +115,12 @@ def test_instances_follow_their_nodes_on_every_member(older, commands, room):
         assert (record.health and record.health.node) == expected
         assert (record.lease_id in view.hidden) == (is_out or record.failing)
 
-    nodes = registry.nodes.frozen()
+    nodes = registry.consul_nodes.frozen()
     run = [each.status for node in nodes for each in node.checks if each.definition]
     run += [status for _, record in records if record.health for status in record.health.checks]
-    assert {each.id: each for each in run} == {each.id: each.status for each in registry.health.table.by_id.values()}
+    assert {each.id: each for each in run} == {each.id: each.status for each in registry.checks.table.by_id.values()}
     assert registry.size_bytes == sum(record.size for _, record in records) + sum(node.size for node in nodes)
-    assert registry.health.census.count(None) == restarting.registry.health.census.count(None)
+    assert registry.checks.census.count(None) == restarting.registry.checks.census.count(None)
 
 
 @given(st.lists(INSTANCES | EDITS, max_size=6), st.lists(STEPS, min_size=1, max_size=3), st.integers(1, 600))
@@ -139,7 +139,7 @@ def test_no_transaction_grows_past_the_quota_and_a_refused_one_changes_nothing(e
 def test_steps_with_a_scope_change_nothing_outside_it(earlier, steps):
     def billing():
         view = registry.whole_service("billing")
-        nodes = [registry.nodes.get(name) for name in ("n1", "n2")]
+        nodes = [registry.consul_nodes.get(name) for name in ("n1", "n2")]
         applying = [node and (node.description_for("billing"), node.checks_for("billing")) for node in nodes]
         return [(each.encoded, each.health) for each in view or ()], [each or (None, []) for each in applying]
 
@@ -181,10 +181,10 @@ def test_a_declared_node_always_has_its_address_to_itself(transactions):
         assert frozen_bytes(replica.registry) == frozen_bytes(restarting.registry)
         assert replica.registry.state_digest() == restarting.registry.state_digest()
 
-        nodes = replica.registry.nodes
+        nodes = replica.registry.consul_nodes
         declared = nodes.hosts.address_by_name
         assert sorted(declared.values()) == sorted(nodes.hosts.name_by_address)
         for name, address in declared.items():
             assert nodes.get(name).listed.address == nodes.get(name).agent.address == address
-            assert nodes.hosts.ever_declared(address) == restarting.registry.nodes.hosts.ever_declared(address)
+            assert nodes.hosts.ever_declared(address) == restarting.registry.consul_nodes.hosts.ever_declared(address)
             assert name in nodes.hosts.ever_declared(address)

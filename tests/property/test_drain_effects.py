@@ -11,7 +11,7 @@ from artemis.catalog.part import Catalog
 from artemis.catalog.worker_ids import worker_instance, worker_prefix
 from artemis.checks.commands import CheckedRegistration, RegisterChecked
 from artemis.leases.overload import ReportOverload
-from artemis.model import NativeRegistration
+from artemis.model import ForeignRegistration
 from artemis.traffic import sweep
 from artemis.traffic.edits import Manage, ManageWithMinimum, PutLogical
 from artemis.traffic.model import Author, Target
@@ -72,11 +72,11 @@ def random_command(rng, registry):
     weighted = [
         (6, register(who, ttl_ms=rng.choice([2_000, HOUR_MS, HOUR_MS]))),
         (1, RegisterChecked((CheckedRegistration(who, HOUR_MS, (TCP,)),))),
-        (1, RegisterChecked((CheckedRegistration(who, HOUR_MS, (), NativeRegistration("eureka", b"", True)),))),
+        (1, RegisterChecked((CheckedRegistration(who, HOUR_MS, (), ForeignRegistration("eureka", b"", True)),))),
         (4, unregister(rng.choice(registered or [who]))),
         (0.2, unregister(*registered or [who])),
         (1, pull_out(random_target(rng))),
-        (1, bring_back(rng.choice([random_target(rng), *registry.management.operations]))),
+        (1, bring_back(rng.choice([random_target(rng), *registry.traffic.operations]))),
         (0.1, Manage((PutLogical(who, None),), Author())),
     ]
     return rng.choices([command for _, command in weighted], [weight for weight, _ in weighted])[0]

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from artemis.access.tokens import DeleteToken, PutToken, Token
 from artemis.api.config.settings import AccessSettings
-from artemis.api.service.access.authenticator import USES_SECONDS, digest_of
+from artemis.api.service.access.authenticator import USES_S, digest_of
 from artemis.model import key_of
 from tests.support.examples import examples
 from tests.support.open_connections import LOOKUP, Server, get, heartbeat
@@ -128,7 +128,7 @@ async def transcript(names, events, access, rate_limit, *, fast_path):
     for family in server.metrics.restricted_registry(["artemis_http_requests_total"]).collect():
         seen += family.samples
     await server.close()
-    await asyncio.sleep(USES_SECONDS + SLOW_MS / 1000)  # until the use of the token is stored
+    await asyncio.sleep(USES_S + SLOW_MS / 1000)  # until the use of the token is stored
     return seen
 
 

@@ -22,7 +22,7 @@ from artemis.consul.model import Description, EditNode, NodeCheck
 from artemis.consul.registrations import CatalogNode, Check
 from artemis.coordination.commands import SetElection
 from artemis.leases.overload import ReportOverload
-from artemis.model import InstanceKey, NativeRegistration
+from artemis.model import ForeignRegistration, InstanceKey
 from artemis.outages.interruptions import RETENTION_MS
 from artemis.outages.losses import DismissLosses
 from artemis.part import StateLimits
@@ -99,7 +99,7 @@ class Run:
     def some_command(self):
         choice, one = self.random.choice, self.some_instance()
         check = replace(TTL, initial=choice(["passing", "passing", "starting"]), remove_after_ms=choice([None, 5_000]))
-        native = choice([None, None, None, NativeRegistration("other", b"", drained=True)])
+        native = choice([None, None, None, ForeignRegistration("other", b"", drained=True)])
         target = choice([Target("server", "lab", name=one.ip), Target("instance", "lab", one.service_id, name="a")])
         node_check = NodeCheck(Check("alive", status=choice(["passing", "passing", "critical"])))
         description = Description(CatalogNode(one.machine_name, "10.0.0.1"), None)

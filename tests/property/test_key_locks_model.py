@@ -129,7 +129,7 @@ class Run:
         elif isinstance(done, EditNode | DeleteNode):
             self.passing[TIES[0]] = isinstance(done, EditNode) and done.checks[0].current != "critical"
         elif isinstance(done, RegisterChecked | Unregister):
-            self.passing[TIES[1]] = isinstance(done, RegisterChecked) and b"critical" not in done.items[0].native.data
+            self.passing[TIES[1]] = isinstance(done, RegisterChecked) and b"critical" not in done.items[0].foreign.data
         ended = set()
         for name, renewed_ms in list(self.renewed_ms.items()):
             ttl_ms, terms = self.opened[name].ttl_ms, self.opened[name].terms

@@ -19,7 +19,7 @@ from artemis.checks.commands import CheckedRegistration, RegisterChecked, Report
 from artemis.commands import Proposal
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
-from artemis.model import NativeRegistration, is_available
+from artemis.model import ForeignRegistration, is_serving
 from artemis.outcomes import Imported, Refused
 from artemis.part import StateLimits
 from artemis.regions import failover, imports
@@ -105,7 +105,7 @@ class Run:
         pick, region = self.random.choice, self.random.choice(("eu", "eu", "ap"))
         changes = []
         for _ in range(pick((0, 0, 1, 2, 6))):
-            who, native = self.some_instance(), pick((None, None, NativeRegistration("eureka", b"x")))
+            who, native = self.some_instance(), pick((None, None, ForeignRegistration("eureka", b"x")))
             repeated = pick([*self.copies.get(region, {}).values(), RemoteDelete(who.key)])
             changes.append(pick((RemotePut(who, native), RemotePut(who, native), RemoteDelete(who.key), repeated)))
         link = self.registry.imports.by_name.get(region)
@@ -245,8 +245,8 @@ class Run:
         registry = self.registry
         for region, copy in self.copies.items():
             records = [record for view in registry.imports.frozen_services(region) for record in view]
-            found = {(record.instance, record.native) for record in records}
-            assert found == {(qualified(put.instance, region), put.native) for put in copy.values()}
+            found = {(record.instance, record.foreign) for record in records}
+            assert found == {(qualified(put.instance, region), put.foreign) for put in copy.values()}
         assert all(link.removing for name, link in registry.imports.by_name.items() if name not in self.copies)
         listed = [*registry.services(), *(view for region in REGIONS for view in registry.services(region))]
         for view in (*listed, *(registry.whole_service(each.service_id) for each in listed)):
@@ -298,12 +298,12 @@ class Run:
 
     def offered(self, service_id, region):
         view = self.registry.service(f"{service_id}@{region}")
-        up = [record for record in view.records if is_available(record.instance)] if view else []
-        return [(record.instance.replace(service_id=service_id), record.native) for record in up]
+        up = [record for record in view.records if is_serving(record.instance)] if view else []
+        return [(record.instance.replace(service_id=service_id), record.foreign) for record in up]
 
     def mirrored(self, service_id):
         view = self.registry.service(service_id)
-        return [(each.instance, each.native) for each in (view.records if view else ()) if each.source != "own"]
+        return [(each.instance, each.foreign) for each in (view.records if view else ()) if each.source != "own"]
 
     def settle(self):
         """Let the state finish its work, and notice held leases. Then the policies must be fulfilled."""
@@ -323,7 +323,7 @@ class Run:
 
     def check_pull_outs(self):
         """An import is hidden by the pull-outs that name its service, and by no others."""
-        active = {row.target.canonical for row in self.registry.management.out_of_traffic()}
+        active = {row.target.canonical for row in self.registry.traffic.out_of_traffic()}
         for view in (view for region in self.copies for view in self.registry.imports.frozen_services(region)):
             for record in view:
                 service_id, zone_id = record.service_id, record.instance.zone_id
@@ -345,7 +345,7 @@ class Run:
             return
         view = self.registry.service(service_id)
         own = [each for each in (view.records if view else ()) if each.source == "own"]
-        own_up = sum(is_available(each.instance, silent=each.lease_id in view.held) for each in own)
+        own_up = sum(is_serving(each.instance) and each.lease_id not in view.held for each in own)
         self.seen["held own"] += any(each.lease_id in view.held for each in own)
         up = {region: len(self.offered(service_id, region)) for region in policy.regions}
         current = [region for region in policy.regions if up[region] and not self.is_stale(region)]

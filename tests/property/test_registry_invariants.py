@@ -106,7 +106,7 @@ def test_the_management_plane_never_grows_past_its_limit(commands: list[Manage])
     with patch.object(part, "SIZE_BYTES_MAX", 2_000):
         for command in commands:
             replica.propose(command)
-            assert replica.registry.management.size_bytes <= 2_000
+            assert replica.registry.traffic.size_bytes <= 2_000
 
 
 @settings(max_examples=examples(100), deadline=None)

@@ -27,7 +27,7 @@ from artemis.coordination.model import CoordinationQuota
 from artemis.deduplication import RequestId
 from artemis.keys.model import ApplyVerbs, DeleteKey, DeletePrefix, KeyVerb, PutKey, WriteKeys
 from artemis.keys.versions import RestoreKeys, UndoKeys
-from artemis.model import NativeRegistration
+from artemis.model import ForeignRegistration
 from artemis.outcomes import FullShare, Overlap, Refused
 from artemis.regions.commands import SetFailover
 from artemis.teams import accounts
@@ -82,8 +82,8 @@ def recount(registry, teams=None):
         for record in view:
             if record.source == "own":
                 add(record.service_id, instances=1, bytes=record.size)
-                add_checks(record.service_id, registry.health.definitions_of(record))
-    for node in registry.nodes.frozen():
+                add_checks(record.service_id, registry.checks.definitions_of(record))
+    for node in registry.consul_nodes.frozen():
         add("", nodes=1, bytes=node.size)
         add_checks("", [each.definition for each in node.checks])
     for entry in registry.keys.by_name.values():
@@ -148,8 +148,8 @@ class Writer:
     def checks(self):
         return tuple(self.rng.sample(CHECKS, self.rng.randint(0, 3)))
 
-    def native(self):
-        return self.rng.choice((None, NativeRegistration("eureka", b"x" * self.rng.choice((1, 60)))))
+    def foreign(self):
+        return self.rng.choice((None, ForeignRegistration("eureka", b"x" * self.rng.choice((1, 60)))))
 
     def conditions(self):
         return self.rng.choice(((), (), (Condition(0, epoch=0),), (Condition(1, epoch=0),)))
@@ -158,7 +158,9 @@ class Writer:
         return Register(self.some(lambda: Registration(self.instance(), self.rng.choice((900, 60_000)))))
 
     def register_checked(self):
-        return RegisterChecked(self.some(lambda: CheckedRegistration(self.instance(), 0, self.checks(), self.native())))
+        return RegisterChecked(
+            self.some(lambda: CheckedRegistration(self.instance(), 0, self.checks(), self.foreign()))
+        )
 
     def unregister(self):
         return Unregister(self.some(lambda: self.instance().key))
@@ -168,14 +170,14 @@ class Writer:
         if not records:
             return self.register_checked()
         record = self.rng.choice(records)
-        return SetChecks(record.key, record.revision, self.checks(), self.native())
+        return SetChecks(record.key, record.revision, self.checks(), self.foreign())
 
     def on_node(self):
         """A Consul service that has the address of its node."""
         name, node = self.rng.choice(SERVICES), consul.CatalogNode("n1", "a")
-        native = consul.Registration(node, consul.Service("c", name, port=80)).encode()
+        foreign = consul.Registration(node, consul.Service("c", name, port=80)).encode()
         sent = instance(name, "c", machine_name="n1", ip="a", url="http://a:80/", port=80)
-        return RegisterChecked((CheckedRegistration(sent, 0, (), native),))
+        return RegisterChecked((CheckedRegistration(sent, 0, (), foreign),))
 
     def node(self):
         rng = self.rng
@@ -344,9 +346,9 @@ def describe(node, address):
 def inheriting(node, address, number, service="cart"):
     """The registration of a Consul service that has the address of its node."""
     name = f"{node}-{number}"
-    native = consul.Registration(consul.CatalogNode(node, address), consul.Service(name, service, port=80)).encode()
+    foreign = consul.Registration(consul.CatalogNode(node, address), consul.Service(name, service, port=80)).encode()
     sent = instance(service, name, machine_name=node, ip=address, url=f"http://{address}:80/", port=80)
-    return RegisterChecked((CheckedRegistration(sent, 0, (), native),))
+    return RegisterChecked((CheckedRegistration(sent, 0, (), foreign),))
 
 
 def with_nodes(count, room_bytes, log_format=LOG_FORMAT):
@@ -362,7 +364,7 @@ def with_nodes(count, room_bytes, log_format=LOG_FORMAT):
 
 def addresses(replica):
     records = [record for view in replica.registry.stored_services() for record in view]
-    return {(record.instance.machine_name, record.instance.ip) for record in records if record.native is not None}
+    return {(record.instance.machine_name, record.instance.ip) for record in records if record.foreign is not None}
 
 
 def free_bytes(replica):

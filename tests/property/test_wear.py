@@ -41,7 +41,7 @@ LOWERED = (
     (tombstones, "ROWS_MAX", 20),
     (key_tombstones, "TOMBSTONES_MAX", 20),
     (gaps, "GAPS_MAX", 64),
-    (queues, "_SLACK", 8),
+    (queues, "_STALE_ITEMS_MAX", 8),
     (index, "DEPARTURES_MAX", 20),
     (losses, "ROWS_MAX", 20),
     (interruptions, "BYTES_MAX", 20 * interruptions.ROW_BYTES_MIN),

@@ -16,7 +16,7 @@ QUIET_S = 0.05
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     """Its leader has committed ``b``, and has not told the followers."""
-    monkeypatch.setattr(leadership, "ANNOUNCE_SECONDS", QUIET_S)
+    monkeypatch.setattr(leadership, "ANNOUNCE_S", QUIET_S)
     cluster = quick_cluster("commit index")
     cluster.world.run_for(1.0)
     for name in "ab":

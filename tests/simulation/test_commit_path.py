@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from artemis.catalog.commands import Renew
-from artemis.consensus.engine import APPLY_WAIT_SECONDS
-from artemis.consensus.leadership import ANNOUNCE_RENEWALS_SECONDS, ANNOUNCE_SECONDS
+from artemis.consensus.engine import APPLY_WAIT_S
+from artemis.consensus.leadership import ANNOUNCE_RENEWALS_S, ANNOUNCE_S
 from artemis.consensus.messages import AppendEntries
-from artemis.consensus.timer import LATE_SECONDS, STALL_SECONDS
+from artemis.consensus.timer import LATE_S, STALL_S
 from artemis.outcomes import Renewed
 from tests.simulation.harness.clients import FOREVER_MS, register
 from tests.simulation.harness.cluster import Cluster
@@ -80,7 +80,7 @@ def test_a_write_waits_only_for_the_network_and_the_disks_and_soon_reaches_every
         # Two syncs, because a step of the lease clock may have begun one.
         assert commit(cluster, rng.choice(cluster.members), change(number)) <= 4 * HOP_S + 2 * SYNC_S
         if rng.random() < 0.3:
-            cluster.world.run_for(ANNOUNCE_SECONDS + LATE_SECONDS + 2 * HOP_S + SYNC_S)
+            cluster.world.run_for(ANNOUNCE_S + LATE_S + 2 * HOP_S + SYNC_S)
             assert len({engine.state.registry.revision for engine in cluster.engines()}) == 1
 
 
@@ -105,9 +105,9 @@ def test_events_that_leave_no_work_get_no_step():
     ("is_renewal", "pause_s", "is_announced"),
     [
         (False, 0, False),
-        (False, 2 * ANNOUNCE_SECONDS, True),
-        (True, 2 * ANNOUNCE_SECONDS, False),
-        (True, 2 * ANNOUNCE_RENEWALS_SECONDS, True),
+        (False, 2 * ANNOUNCE_S, True),
+        (True, 2 * ANNOUNCE_S, False),
+        (True, 2 * ANNOUNCE_RENEWALS_S, True),
     ],
 )
 def test_only_commits_of_back_to_back_writes_wait_for_the_next_entry(is_renewal, pause_s, is_announced):
@@ -134,7 +134,7 @@ def test_a_follower_stores_before_it_applies_but_does_not_wait_for_a_hung_disk(i
     if is_disk_hung:
         cluster.machines[follower].speed.stalled = 60
     engine_of(cluster, leader).proposals.propose(change(0), None, 2_000, lambda outcome: None)
-    cluster.world.run_for(2 * HOP_S + APPLY_WAIT_SECONDS + LATE_SECONDS)
+    cluster.world.run_for(2 * HOP_S + APPLY_WAIT_S + LATE_S)
     assert names_on(cluster, follower) == {"i1", "i2"}
     assert events[0] == ("step" if is_disk_hung else "synced")
 
@@ -146,7 +146,7 @@ def test_a_read_from_a_peer_gets_its_step_at_once_unless_requests_can_be_batched
     for name in followers_of(cluster):
         cluster.machines[name].speed.stalled = 2 * SYNC_S  # so that an acknowledgement completes the commit
     for _ in range(2 * is_starved):
-        leader.timer.stalls.ended(leader._clock(), 2 * STALL_SECONDS)
+        leader.timer.stalls.ended(leader._clock(), 2 * STALL_S)
     for number in range(writes):
         leader.proposals.propose(change(number), None, 2_000, lambda outcome: None)
     left_work = []
@@ -204,7 +204,7 @@ def test_no_proposal_waits_for_longer_than_it_may_linger_whatever_else_is_queued
         cluster.world.run_for(rng.uniform(0, 0.02))
     cluster.world.run_for(0.2)
     for [(ended_at, _)], latest in proposals:
-        assert ended_at <= latest + 2 * LATE_SECONDS + 4 * HOP_S + 2 * SYNC_S
+        assert ended_at <= latest + 2 * LATE_S + 4 * HOP_S + 2 * SYNC_S
 
 
 def test_a_single_member_has_nobody_to_linger_for():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from artemis.catalog.commands import Register
-from artemis.consensus.digests import MISMATCH_GRACE_SECONDS
+from artemis.consensus.digests import MISMATCH_GRACE_S
 from artemis.consensus.engine import Engine
 from artemis.errors import ArtemisError, Unavailable
 from tests.simulation.harness import damage
@@ -112,7 +112,7 @@ def test_while_nobody_can_tell_who_is_wrong_nobody_who_differs_serves_until_the_
     both = (damaged, other)
     assert cluster.world.run_until_true(
         lambda: all(engine.digests.reason() is not None for engine in both),
-        within=FOUND_WITHIN + MISMATCH_GRACE_SECONDS,
+        within=FOUND_WITHIN + MISMATCH_GRACE_S,
     )
     assert all("no quorum agrees" in str(engine.digests.reason()) for engine in both)
     assert all(not engine.readiness.status().ready and len(refusals(engine)) == 3 for engine in both)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from artemis.api.server.slow_clients import RECEIVE_SECONDS
+from artemis.api.server.slow_clients import RECEIVE_S
 from artemis.catalog.commands import Unregister
 from tests.simulation.harness.clients import FOREVER_MS, elements_of, key, register
 from tests.simulation.harness.http import Connection
@@ -189,9 +189,9 @@ def test_a_client_that_vanishes_in_the_middle_of_a_request_does_not_keep_its_con
     Connection(script.run.frontends, script.leader, script.world.stream("silent"), opened=lambda listening: None)
     script.world.run_for(1.0)
     assert (len(server.connections), len(server.open)) == (4, 1)
-    script.world.run_for(RECEIVE_SECONDS - 2.0)
+    script.world.run_for(RECEIVE_S - 2.0)
     assert len(server.connections) == 4
-    script.until(lambda: not server.connections and not server.open, within=2 * RECEIVE_SECONDS)
+    script.until(lambda: not server.connections and not server.open, within=2 * RECEIVE_S)
     assert script.seen(script.leader) == frozenset()
 
 

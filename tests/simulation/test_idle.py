@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from artemis.commands import LOG_FORMAT
-from artemis.consensus.digests import IDLE_REPORT_SECONDS
-from artemis.consensus.response_times import PING_SECONDS
+from artemis.consensus.digests import IDLE_REPORT_S
+from artemis.consensus.response_times import PING_S
 from artemis.consensus.settings import Limits, Timing
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from tests.simulation.harness.cluster import Cluster
@@ -30,8 +30,8 @@ def test_a_node_at_rest_steps_a_few_times_per_second(monkeypatch: pytest.MonkeyP
     steps = counted_steps(monkeypatch)
     messages = cluster.network.messages
     cluster.world.run_for(10.0)
-    reports = 3 * 2 / IDLE_REPORT_SECONDS  # each to both others
-    pings = 3 * 2 * 2 / PING_SECONDS  # to both others, and back
+    reports = 3 * 2 / IDLE_REPORT_S  # each to both others
+    pings = 3 * 2 * 2 / PING_S  # to both others, and back
     heartbeats = ((cluster.network.messages - messages) / 10 - reports - pings) / 4  # to two followers and back
     assert 9 <= heartbeats <= 10.5, "heartbeats leave when they are due"
     for name in cluster.members:

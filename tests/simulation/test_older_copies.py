@@ -20,7 +20,7 @@ from tests.simulation.harness.directed import (
 )
 from tests.simulation.harness.world import Violation
 
-LEARNED_SECONDS = 3.0
+LEARNED_S = 3.0
 """Time until every member has stored the log positions of the others."""
 
 
@@ -31,7 +31,7 @@ def with_a_copy(seed: str, node: str) -> Cluster:
     settle(cluster)
     cluster.copy_disk(node)
     assert write(cluster, "n1", "after")
-    cluster.world.run_for(LEARNED_SECONDS)
+    cluster.world.run_for(LEARNED_S)
     return cluster
 
 
@@ -63,7 +63,7 @@ def test_a_restarted_member_keeps_what_was_committed() -> None:
     cluster = settled_cluster("kept")
     cluster.kill("n3")
     assert cluster.world.run_until_true(lambda: write(cluster, "n1", "precious"), within=20)
-    cluster.world.run_for(LEARNED_SECONDS)
+    cluster.world.run_for(LEARNED_S)
     cluster.kill("n1")
     cluster.kill("n2")
     cluster.start("n2")
@@ -95,7 +95,7 @@ def test_a_copy_from_before_the_founding_is_no_slow_founder() -> None:
     cluster.start_all()
     settle(cluster)
     assert write(cluster, "n2", "a")
-    cluster.world.run_for(LEARNED_SECONDS)
+    cluster.world.run_for(LEARNED_S)
     cluster.kill("n1")
     cluster.restore_copy("n1")
     cluster.start("n1")
@@ -117,7 +117,7 @@ def test_a_truncated_end_is_no_older_copy() -> None:
         assert not write(cluster, old, f"lost{number}", timeout_ms=50)
     longest = engine_of(cluster, old).journal.last_index
     cluster.kill(old)
-    cluster.world.run_for(LEARNED_SECONDS)
+    cluster.world.run_for(LEARNED_S)
     cluster.network.heal_all()
     cluster.start(old)
     settle(cluster)

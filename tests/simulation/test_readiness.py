@@ -6,9 +6,9 @@ import pytest
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.protocols.admin.probes import is_ready
-from artemis.consensus.readiness import BEHIND_SECONDS, STUCK_SECONDS
+from artemis.consensus.readiness import BEHIND_S, STUCK_S
 from artemis.consensus.status import NodeStatus
-from artemis.consensus.timer import STALL_NOT_READY_SECONDS
+from artemis.consensus.timer import STALL_NOT_READY_S
 from artemis.errors import Unavailable
 from tests.simulation.harness.clients import FOREVER_MS, register
 from tests.simulation.harness.directed import converge, engine_of, followers_of, leader_of, settled_cluster, write
@@ -33,7 +33,7 @@ def test_a_node_that_is_cut_off_says_so_within_an_election_timeout_and_later_how
             cluster.network.cut(name, alone)
     assert cluster.world.run_until_true(lambda: "no leader" in engine.readiness.status().reasons, within=1.0)
     assert cluster.world.run_until_true(
-        lambda: any("ms old" in reason for reason in engine.readiness.status().reasons), within=BEHIND_SECONDS + 1
+        lambda: any("ms old" in reason for reason in engine.readiness.status().reasons), within=BEHIND_S + 1
     )
     assert write(cluster, other, "during")
     converge(cluster, "during")
@@ -77,7 +77,7 @@ def test_a_node_that_hears_its_leader_and_lags_in_the_log_is_not_ready() -> None
     engine.core.tick = lambda: None  # type: ignore[method-assign]
     assert write(cluster, other, "during")
     assert cluster.world.run_until_true(
-        lambda: any("ms old" in reason for reason in engine.readiness.status().reasons), within=BEHIND_SECONDS + 2
+        lambda: any("ms old" in reason for reason in engine.readiness.status().reasons), within=BEHIND_S + 2
     )
     assert engine.readiness.status().known_leader
     engine.core.tick = tick  # type: ignore[method-assign]
@@ -98,7 +98,7 @@ def test_a_stuck_apply_is_noticed_and_names_the_entry() -> None:
             "is committed and has not been applied" in reason and str(engine.core.applied_index + 1) in reason
             for reason in engine.readiness.status().reasons
         ),
-        within=STUCK_SECONDS + 1,
+        within=STUCK_S + 1,
     ), (committed, engine.readiness.status())
     engine.core.tick = tick  # type: ignore[method-assign]
     converge(cluster, "during")
@@ -115,9 +115,7 @@ def test_a_node_that_stood_still_says_so_for_a_while() -> None:
     assert cluster.world.run_until_true(
         lambda: any("event loop stalled" in reason for reason in engine.readiness.status().reasons), within=1
     )
-    assert cluster.world.run_until_true(
-        lambda: not engine.readiness.status().reasons, within=STALL_NOT_READY_SECONDS + 1
-    )
+    assert cluster.world.run_until_true(lambda: not engine.readiness.status().reasons, within=STALL_NOT_READY_S + 1)
 
 
 def test_a_cut_off_leader_says_so_within_an_election_timeout() -> None:

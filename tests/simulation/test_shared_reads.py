@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from artemis.consensus.messages import Message
-from artemis.consensus.reads import PROBE_ALL_AFTER_SECONDS
+from artemis.consensus.reads import PROBE_ALL_AFTER_S
 from artemis.errors import ArtemisError
 from tests.simulation.harness.cluster import Cluster
 from tests.simulation.harness.directed import engine_of, followers_of, leader_of, quick_cluster, settled_cluster
@@ -101,5 +101,5 @@ def test_a_silent_member_delays_one_read_a_little(silent: int, monkeypatch: pyte
     leader = leader_of(cluster)
     read_seconds(cluster, leader)
     monkeypatch.setattr(engine_of(cluster, followers_of(cluster)[silent]).outbox, "send", lambda *_: None)
-    assert read_seconds(cluster, leader) < 2 * PROBE_ALL_AFTER_SECONDS
-    assert read_seconds(cluster, leader) < PROBE_ALL_AFTER_SECONDS
+    assert read_seconds(cluster, leader) < 2 * PROBE_ALL_AFTER_S
+    assert read_seconds(cluster, leader) < PROBE_ALL_AFTER_S

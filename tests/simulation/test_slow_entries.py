@@ -88,7 +88,7 @@ def test_a_small_entry_that_deletes_many_keys_causes_no_election(monkeypatch):
 
 
 def test_a_journal_write_that_returned_during_a_slow_entry_is_not_stuck(monkeypatch):
-    monkeypatch.setattr("artemis.consensus.durability.HUNG_SECONDS", 0.5)
+    monkeypatch.setattr("artemis.consensus.durability.HUNG_S", 0.5)
     cluster = slow_cluster(monkeypatch, "sync", 0.7, 0.7)
     before, leader = terms(cluster), engine_of(cluster, leader_of(cluster))
     announce = leader.leadership.announce
@@ -247,12 +247,12 @@ def test_shorter_entries_do_not_prolong_the_extension_of_a_slow_one(monkeypatch,
     assert cluster.world.run_until_true(lambda: bool(outcomes), within=first_s + 1)
     keep_writing(first_s / 2)
     assert leader.pace.entry_allowance == pytest.approx(2 * first_s, rel=0.01)
-    assert leader.core.elections.slack > 1.99 * first_s
+    assert leader.core.elections.timeout_extension > 1.99 * first_s
 
     keep_writing(20)
     assert terms(cluster) == before
     assert leader.pace.entry_allowance == pytest.approx(2 * later_s if is_large else 0, rel=0.01)
-    assert all(engine.core.elections.slack < 4 * later_s for engine in cluster.engines())
+    assert all(engine.core.elections.timeout_extension < 4 * later_s for engine in cluster.engines())
     for follower in followers_of(cluster):
         cluster.kill(follower)
     outcomes = propose(cluster, leader.node_id, register(SERVICE, ("small",), FOREVER_MS), extension_ms_max=28_200)

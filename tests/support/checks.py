@@ -17,7 +17,7 @@ class CheckedReplica(Replica):
         return self.propose(RegisterChecked((CheckedRegistration(instance, ttl_ms, checks, **options),)))
 
     def check(self, instance, position=0):
-        return self.registry.health.checks_of(self.registry.find(instance.key))[position]
+        return self.registry.checks.checks_of(self.registry.find(instance.key))[position]
 
     def probe(self, instance, member, kind, reason=None, *, position=0, alone=False, code=0):
         check = self.check(instance, position)

@@ -127,7 +127,7 @@ def checks(name, registry):
     checked = instance(name, name, ip="10.0.0.1")
     key = key_of(checked)
     yield RegisterChecked((CheckedRegistration(checked, 0, (CheckDefinition(type="tcp", name=name), TTL)),))
-    probe = registry.health.checks_of(registry.find(key))[0]
+    probe = registry.checks.checks_of(registry.find(key))[0]
     yield Report("n1", (CheckResult(probe.id, 0, "fail", "status", 503),), alone=True)
     yield ReportTtl((TtlResult(key, "alive", "passing", name),))
     yield together(RenewService(key))
@@ -141,7 +141,7 @@ def consul_nodes(name, registry):
     yield together(EditNode(name, description=Description(node, None), checks=(check,)), DeclareHost(name, address))
     native = Registration(node, Service(name, name), agent=address).encode()
     yield RegisterChecked((CheckedRegistration(instance(name, name, machine_name=name, ip=address), 0, (), native),))
-    running_id = registry.nodes.get(name).checks[0].status.id
+    running_id = registry.consul_nodes.get(name).checks[0].status.id
     yield ReportChecks((CheckReport(running_id, "passing"),))
     terms = SessionTerms(node=name, ties=(CheckTie("alive", name),), releases_keys=True, lock_delay_ns=10**9)
     yield OpenSession(name, 0, terms=terms)

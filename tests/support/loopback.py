@@ -156,7 +156,7 @@ class LoopbackNode:
         proposal = Proposal(self.node_id, 1, self._seq, request, expires_at_ms, command, address, actor)
         index = self.cluster.order(proposal)
         outcomes = self.catch_up()
-        while self.cluster.sweeps and (self._registry.sweep or self._registry.nodes.has_work(0)):
+        while self.cluster.sweeps and (self._registry.sweep or self._registry.consul_nodes.has_work(0)):
             self.cluster.advance(0)
             self.catch_up()
         self.cluster.spread()

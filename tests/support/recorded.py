@@ -45,16 +45,16 @@ class RecordingMember:
         self.node._registry = Registry(self.limits) if self.snapshot is None else snapshot.decode(self.snapshot)
         self.store = Store(self.directory, self.size_bytes) if records else None
         self.recorder = Recorder(self.node, self.now_ms, self.store)
-        self.set_patience(None)  # a busy machine must not turn a read into a degraded one
+        self.set_timeout(None)  # a busy machine must not turn a read into a degraded one
         clock = WallClock(self.node, self.now_ms)
         self.search = HistorySearch(self.node, clock, StoredHistory(self.recorder, Processes()))
         self.charts = ChartService(self.node, clock, self.search)
         self.outage_list = OutageList(self.node, clock, self.search.stored)
         self.node.catch_up()
 
-    def set_patience(self, seconds):
+    def set_timeout(self, seconds):
         """Set how long a read waits for the queue to be written."""
-        self.recorder._threads = self.recorder._threads._replace(patience_s=seconds)
+        self.recorder._threads = self.recorder._threads._replace(timeout_s=seconds)
 
     def close(self):
         if self.store is not None:

@@ -1,6 +1,6 @@
 """The part of a Eureka registration that an ``Instance`` cannot hold, and the common fields that derive from it.
 
-It is stored as JSON in the record's native registration. Version 0.2.0 stored a subset with the same names in the
+It is stored as JSON in the record's foreign registration. Version 0.2.0 stored a subset with the same names in the
 metadata entry ``eureka.instance``. That entry is still read.
 """
 
@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from artemis.api.common.endpoints import Scheme, address_of, endpoint_of, parse_host
 from artemis.api.common.integers import INT32_MAX, INT32_MIN, INT64_MAX
 from artemis.api.common.json_depth import decode_json
-from artemis.model import Instance, NativeRegistration, Record, canonical
+from artemis.model import ForeignRegistration, Instance, Record, canonical
 
 EUREKA_FIELDS = "eureka.instance"
 """Metadata key under which version 0.2.0 stored the fields that only Eureka clients know."""
@@ -116,8 +116,8 @@ class EurekaFields(Struct, frozen=True, kw_only=True, omit_defaults=True, rename
         """``vipAddress`` or ``secureVipAddress`` as an ``address_list``."""
         return address_list(self.secure_vip_address if secure else self.vip_address)
 
-    def to_native(self) -> NativeRegistration:
-        return NativeRegistration(PROTOCOL, msgspec.json.encode(self), self.drained)
+    def to_foreign(self) -> ForeignRegistration:
+        return ForeignRegistration(PROTOCOL, msgspec.json.encode(self), self.drained)
 
 
 _decoder = msgspec.json.Decoder(EurekaFields)
@@ -133,16 +133,16 @@ def status_of(instance: Instance) -> Status:
     return status_named(instance.status or "UP") or "UNKNOWN"
 
 
-def native_fields(record: Record) -> EurekaFields | None:
-    """The fields in the native registration of a record, or None if it has none of this protocol."""
-    native = record.native
-    return _decoder.decode(native.data) if native is not None and native.protocol == PROTOCOL else None
+def foreign_fields(record: Record) -> EurekaFields | None:
+    """The fields in the foreign registration of a record, or None if it has none of this protocol."""
+    foreign = record.foreign
+    return _decoder.decode(foreign.data) if foreign is not None and foreign.protocol == PROTOCOL else None
 
 
 def stored_fields(record: Record) -> EurekaFields | None:
     """The fields of an instance that was registered through Eureka, in any version. None for other instances."""
-    if record.native is not None:
-        return native_fields(record)
+    if record.foreign is not None:
+        return foreign_fields(record)
     instance = record.instance
     text = (instance.metadata or {}).get(EUREKA_FIELDS)
     if text is None:

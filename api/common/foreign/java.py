@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 COPY_PROTOCOL = "copy"
-"""The ``NativeRegistration.protocol`` of a *copy*: an instance that the bridge mirrors from the Java or Rust server.
+"""The ``ForeignRegistration.protocol`` of a *copy*: an instance that the bridge mirrors from the Java or Rust server.
 
 Clients of those servers register only when a heartbeat fails. An application that has moved to this cluster must
 therefore not be able to renew its copy: it would never register, and would disappear with the copy. Only conditional

@@ -23,8 +23,8 @@ from artemis.outcomes import Reported
 
 logger = logging.getLogger(__name__)
 
-TICK_SECONDS = 0.05
-REPORT_SECONDS = 2.0
+TICK_S = 0.05
+REPORT_S = 2.0
 """Maximum interval between two reports. A member counts as a prober for three such intervals after its last report."""
 REPORT_TIMEOUT_MS = 2_000
 REVIEW_BATCH_SIZE = 200
@@ -66,12 +66,12 @@ class CheckJob:
     def probers(self) -> list[str]:
         """The members that probe, according to the applied state."""
         registry = self._node.registry
-        return registry.health.probers(registry.expiry_clock_ms) if registry.health.table.probed_count else []
+        return registry.checks.probers(registry.expiry_clock_ms) if registry.checks.table.probed_count else []
 
     @property
     def probers_required(self) -> int:
         """The number of members that must see a failure before a check fails. 0 while no check needs probes."""
-        return min(2, len(self._voters())) if self._node.registry.health.table.probed_count else 0
+        return min(2, len(self._voters())) if self._node.registry.checks.table.probed_count else 0
 
     async def run(self) -> NoReturn:
         """Run until cancelled. Without checks it sleeps, and the probing process is not started."""
@@ -83,15 +83,15 @@ class CheckJob:
 
     async def _follow_checks(self) -> NoReturn:
         while True:
-            if not self._node.registry.health.table.probed_count:
+            if not self._node.registry.checks.table.probed_count:
                 self._stand_down()
                 self._has_checks.clear()
                 await self._has_checks.wait()
             has_more = self._tick()
-            await asyncio.sleep(0 if has_more else TICK_SECONDS)
+            await asyncio.sleep(0 if has_more else TICK_S)
 
     def _on_applied(self, _index: int) -> None:
-        if self._node.registry.health.table.probed_count:
+        if self._node.registry.checks.table.probed_count:
             self._has_checks.set()
 
     def _tick(self) -> bool:
@@ -118,7 +118,7 @@ class CheckJob:
         self._changed, self._backlog = set(), []
 
     def _review(self) -> bool:
-        table, probers, assigned = self._node.registry.health.table, self.probers, self._coordinator.assigned
+        table, probers, assigned = self._node.registry.checks.table, self.probers, self._coordinator.assigned
         changed = table.changed_since(self._version) if table is self._table else None
         self._changed.update(changed or ())
         if changed is None or probers != self._probers:
@@ -144,9 +144,9 @@ class CheckJob:
         if self._reporting is not None and not self._reporting.done():
             return
         registry, now = self._node.registry, asyncio.get_running_loop().time()
-        facts = ClusterFacts(registry.clock_ms, alone, registry.health.removal_suspended)
+        facts = ClusterFacts(registry.clock_ms, alone, registry.checks.removal_suspended)
         results = self._coordinator.take_results(facts)
-        if results or now + TICK_SECONDS > self._reported_at + REPORT_SECONDS:
+        if results or now + TICK_S > self._reported_at + REPORT_S:
             suspects = [self._coordinator.assigned[result.id].check.suspect for result in results]
             self._reported_at = now
             self._reporting = asyncio.create_task(self._propose(Report(self._node_id, tuple(results), alone), suspects))

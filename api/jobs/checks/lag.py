@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-TICK_SECONDS = 0.05
-JITTER_SECONDS = 0.005
+TICK_S = 0.05
+JITTER_S = 0.005
 """How late a timer may be in a process that keeps up."""
 
 
@@ -22,14 +22,14 @@ class LagMonitor:
 
         An overdue tick counts too, because after a stall a probe's timer may fire before the monitor's timer.
         """
-        return self._total_s + max(0.0, self._loop.time() - self._due - JITTER_SECONDS)
+        return self._total_s + max(0.0, self._loop.time() - self._due - JITTER_S)
 
     def close(self) -> None:
         self._timer.cancel()
 
     def _schedule(self) -> None:
-        self._due = self._loop.time() + TICK_SECONDS
-        self._timer = self._loop.call_later(TICK_SECONDS, self._tick)
+        self._due = self._loop.time() + TICK_S
+        self._timer = self._loop.call_later(TICK_S, self._tick)
 
     def _tick(self) -> None:
         self._total_s = self.read()
@@ -65,8 +65,8 @@ class ProbeTimer:
         remaining_s = self.deadline + lag_s - now
         if lag_s > 0 and not self._is_extended:
             # The monitor misses the part of a stall before its next tick was due, so allow one extra tick.
-            remaining_s, self._is_extended = max(remaining_s, 0.0) + TICK_SECONDS, True
-        if remaining_s > JITTER_SECONDS:
+            remaining_s, self._is_extended = max(remaining_s, 0.0) + TICK_S, True
+        if remaining_s > JITTER_S:
             self._timer = self._loop.call_later(remaining_s, self._on_due)
         else:
             self._scope.reschedule(now)

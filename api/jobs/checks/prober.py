@@ -19,7 +19,7 @@ from artemis.api.jobs.checks.resumption import Resumption
 from artemis.api.jobs.checks.stream import Stream, no_response
 from artemis.api.service.checks.results import PASS, ProbeResult
 
-STALL_SECONDS = 1.0
+STALL_S = 1.0
 """A failure after this much event-loop lag is discarded, because the server may have dropped us as a slow client."""
 
 
@@ -64,7 +64,7 @@ class Prober:
             result = ProbeResult("fail", reason)
         # A timeout is reliable, because the timer was extended by the lag. Other failures may be caused by lag: the
         # connect to one address timed out early, or the server dropped the slow connection.
-        is_doubtful = not scope.expired() and timer.lag_s > min(STALL_SECONDS, timeout_s / 2)
+        is_doubtful = not scope.expired() and timer.lag_s > min(STALL_S, timeout_s / 2)
         return None if is_doubtful else result
 
     async def _resume(

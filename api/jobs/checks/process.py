@@ -18,14 +18,14 @@ from artemis.api.jobs.supervisor import ChildProcess
 from artemis.api.service.checks.results import ProbeResult
 from artemis.errors import Unavailable
 
-RESPONSIVE_SECONDS = 2.0
+RESPONSIVE_S = 2.0
 """If the probing process is silent for this long, the member stops reporting, so other members take over its checks."""
 REQUESTS_MAX = 64
 """Maximum number of concurrent on-demand probes, which operators request."""
-REQUEST_GRACE_SECONDS = 5.0
+REQUEST_GRACE_S = 5.0
 """Time for the process to start and respond, beyond the timeout of a requested probe."""
 OVERLOAD_DELAY_MS = 10_000
-OVERLOAD_SECONDS = 30.0
+OVERLOAD_S = 30.0
 """How long the node warns after the last sign of overload: a skipped probe, one without a result, or a long delay."""
 UNSENT_BYTES_MAX = 1024 * 1024
 OVERLOAD_WARNING = (
@@ -70,7 +70,7 @@ class ProbingProcess:
 
     @property
     def is_responsive(self) -> bool:
-        return self._up.is_set() and time.monotonic() - self._heard_at < RESPONSIVE_SECONDS
+        return self._up.is_set() and time.monotonic() - self._heard_at < RESPONSIVE_S
 
     @property
     def is_congested(self) -> bool:
@@ -124,7 +124,7 @@ class ProbingProcess:
 
     async def _request(self, request_id: int, target: CheckTarget) -> ProbeResult | None:
         try:
-            async with asyncio.timeout(target.timeout_ms / 1000 + REQUEST_GRACE_SECONDS):
+            async with asyncio.timeout(target.timeout_ms / 1000 + REQUEST_GRACE_S):
                 await self._up.wait()
                 self._responses[request_id] = asyncio.get_running_loop().create_future()
                 self.send([ProbeOnce(request_id, target)])
@@ -162,7 +162,7 @@ class ProbingProcess:
         self.skipped += batch.skipped
         has_gaps = batch.skipped > 0 or any(observation.result is None for observation in batch.observations)
         if has_gaps or batch.delay_ms > OVERLOAD_DELAY_MS:
-            self._overloaded_until = self._heard_at + OVERLOAD_SECONDS
+            self._overloaded_until = self._heard_at + OVERLOAD_S
         self.child.warning = OVERLOAD_WARNING if self.is_overloaded else None
         for observation in batch.observations:
             self.probes[observation.type, observation.result.outcome if observation.result else "none"] += 1

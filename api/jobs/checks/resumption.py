@@ -14,7 +14,7 @@ from OpenSSL import SSL
 
 from artemis.api.jobs.checks.tls import TlsConnection
 
-FULL_HANDSHAKE_SECONDS = 60
+FULL_HANDSHAKE_S = 60
 """Maximum time after a full handshake for which its session is resumed."""
 SESSIONS_MAX = 10_000
 """Maximum number of cached sessions; further checks make full handshakes.
@@ -91,8 +91,8 @@ class SessionCache:
             due_s, not_after_s = cached.due_s, cached.not_after_s  # a new ticket says nothing about the certificate
         else:
             # Each check has its own phase, so that checks that began together do not make full handshakes together.
-            now_s, phase_s = self._monotonic(), check_id * _GOLDEN_RATIO % 1 * FULL_HANDSHAKE_SECONDS
-            due_s = now_s + FULL_HANDSHAKE_SECONDS - (now_s - phase_s) % FULL_HANDSHAKE_SECONDS
+            now_s, phase_s = self._monotonic(), check_id * _GOLDEN_RATIO % 1 * FULL_HANDSHAKE_S
+            due_s = now_s + FULL_HANDSHAKE_S - (now_s - phase_s) % FULL_HANDSHAKE_S
             not_after_s = connection.not_after_s()
         self._sessions[check_id] = CachedSession(session, resumption.address, due_s, not_after_s)
 

@@ -31,19 +31,19 @@ from artemis.api.jobs.checks.messages import (
 )
 from artemis.api.jobs.checks.prober import Prober
 from artemis.api.jobs.checks.resolver import Resolver
-from artemis.api.jobs.checks.resumption import FULL_HANDSHAKE_SECONDS
+from artemis.api.jobs.checks.resumption import FULL_HANDSHAKE_S
 from artemis.api.jobs.checks.schedule import OPEN_PROBES_MAX, ProbeSchedule
 from artemis.api.jobs.frames import read_frame, write_frame
 from artemis.api.server import stderr
 from artemis.api.server.interpreter import GrowthCollector
 from artemis.api.service.checks.results import ProbeResult
 
-TICK_SECONDS = 0.05
+TICK_S = 0.05
 """Probes start and results are sent in batches, which takes less processor time than waking up for each."""
 STARTS_PER_TICK_MAX = 200
 """Spreads a burst, such as that of many new checks, so that it does not stall the event loop."""
 STARTS_PER_ITERATION_MAX = 16
-BUSY_ITERATION_SECONDS = 0.01
+BUSY_ITERATION_S = 0.01
 """After an event-loop iteration longer than this, only one probe starts in the next iteration.
 
 Under overload, probes thus wait in the schedule, before their timeouts begin, and running probes finish promptly.
@@ -79,7 +79,7 @@ class Worker:
         """Start due probes and send results, until the node is gone."""
         heartbeat_due_ms = 0
         while not writer.is_closing():
-            tick_end = self._loop.time() + TICK_SECONDS
+            tick_end = self._loop.time() + TICK_S
             await self._start_due(tick_end)
             now_ms = self._now_ms()
             if self._batch.observations or self._batch.responses or now_ms >= heartbeat_due_ms:
@@ -104,13 +104,13 @@ class Worker:
             after = self._loop.time()
             if after >= tick_end:
                 return
-            limit = 1 if after - before > BUSY_ITERATION_SECONDS else min(2 * limit, STARTS_PER_ITERATION_MAX)
+            limit = 1 if after - before > BUSY_ITERATION_S else min(2 * limit, STARTS_PER_ITERATION_MAX)
 
     def _start(self, assignment: Assign) -> None:
         # A resumed TLS session skips certificate verification, so a probe that may confirm a failure or a recovery
         # makes a full handshake.
         is_routine = assignment.is_healthy and not assignment.immediately
-        may_resume = is_routine and assignment.interval_ms < FULL_HANDSHAKE_SECONDS * 1000
+        may_resume = is_routine and assignment.interval_ms < FULL_HANDSHAKE_S * 1000
         probe = asyncio.create_task(self._prober.probe(assignment.target, assignment.check_id if may_resume else None))
         self._probes[assignment.check_id] = probe
         probe.add_done_callback(partial(self._on_probed, assignment))

@@ -45,7 +45,7 @@ class Converter:
             put = to_put(received)
         except msgspec.ValidationError as exc:
             raise LinkError("malformed", "the Eureka registration of an instance is invalid") from exc
-        size = len(encode_instance(put.instance)) + (0 if put.native is None else put.native.size)
+        size = len(encode_instance(put.instance)) + (0 if put.foreign is None else put.foreign.size)
         if size <= min(self._instance_bytes_max, RESYNC_BATCH_BYTES):
             return put
         self.skipped += 1

@@ -27,12 +27,12 @@ from artemis.api.service.regions.links import Endpoint, LinkErrorReason
 if TYPE_CHECKING:
     import httpx
 
-SILENCE_SECONDS = 2.0
+SILENCE_S = 2.0
 """Connect timeout, and read timeout in addition to the requested long-poll wait."""
-WHOLE_SILENCE_SECONDS = 10.0
-"""Read timeout during a whole export. It exceeds ``SILENCE_SECONDS``, because starting over costs more."""
-PAGE_SECONDS = 15.0
-WHOLE_SECONDS = 600.0
+WHOLE_SILENCE_S = 10.0
+"""Read timeout during a whole export. It exceeds ``SILENCE_S``, because starting over costs more."""
+PAGE_S = 15.0
+WHOLE_S = 600.0
 WHOLE_BYTES_MAX = 512 * 1024 * 1024
 """Maximum size of the JSON of a whole export. Only the encoded instances stay in memory, and the caller limits them."""
 ERROR_BYTES_MAX = 4_096
@@ -113,7 +113,7 @@ class ExporterClient:
     async def changes(self, url: str, cursor: str, wait_ms: int) -> Head | Resync:
         """The changes after ``cursor``. The exporter waits up to ``wait_ms`` for the first one."""
         query = {"cursor": cursor, "wait": str(wait_ms)}
-        async with self._get(url, query, wait_ms / 1000 + SILENCE_SECONDS, PAGE_SECONDS, LINE_BYTES_MAX) as body:
+        async with self._get(url, query, wait_ms / 1000 + SILENCE_S, PAGE_S, LINE_BYTES_MAX) as body:
             content = await body.start(LINE_BYTES_MAX)
             return _decode(content, Resync) if body.status_code == HTTPStatus.CONFLICT else self._head(content)
 
@@ -122,7 +122,7 @@ class ExporterClient:
 
         ``after``: 0, or the ``next`` of the previous page.
         """
-        async with self._get(url, {"marks": str(after)}, SILENCE_SECONDS, PAGE_SECONDS, LINE_BYTES_MAX) as body:
+        async with self._get(url, {"marks": str(after)}, SILENCE_S, PAGE_S, LINE_BYTES_MAX) as body:
             return _decode(await body.start(LINE_BYTES_MAX), MarksPage)
 
     async def whole(self, url: str, consume: Callable[[Chunk], None], on_progress: Callable[[], None]) -> Head:
@@ -130,7 +130,7 @@ class ExporterClient:
 
         ``on_progress`` is called whenever bytes arrive. Either callback may raise to end the request.
         """
-        async with self._get(url, {}, WHOLE_SILENCE_SECONDS, WHOLE_SECONDS, WHOLE_BYTES_MAX) as body:
+        async with self._get(url, {}, WHOLE_SILENCE_S, WHOLE_S, WHOLE_BYTES_MAX) as body:
             body.on_piece = on_progress
             head = self._head(await body.line())
             if head.changes or head.more:
@@ -165,7 +165,7 @@ class ExporterClient:
         try:
             async with asyncio.timeout(total_s):
                 request = httpx.Request("GET", url + PATH, params=query, headers=headers)
-                request.extensions["timeout"] = {"connect": SILENCE_SECONDS}
+                request.extensions["timeout"] = {"connect": SILENCE_S}
                 async with asyncio.timeout(silence_s):
                     response = await transport.handle_async_request(request)
                 try:

@@ -34,20 +34,20 @@ logger = logging.getLogger(__name__)
 
 WAIT_MS = 2_000
 OUTDATED_MARKS_WAIT_MS = 500
-TAKEOVER_SECONDS = 5.0
-FIRST_COPY_TAKEOVER_SECONDS = 10.0
+TAKEOVER_S = 5.0
+FIRST_COPY_TAKEOVER_S = 10.0
 """Takeover delay before the initial sync.
 
 It is longer, because the first voter reads the whole export before it commits a batch, and other voters reading too
 would only slow it down.
 """
-TAKEOVER_STAGGER_SECONDS = 1.0
+TAKEOVER_STAGGER_S = 1.0
 """Additional takeover delay of a voter, for each voter that ranks before it."""
-TICK_SECONDS = 0.25
-BACKOFF_SECONDS_MIN = 0.25
-BACKOFF_SECONDS_MAX = 5.0
-QUOTA_RETRY_SECONDS = 60.0
-RESTORED_PAUSE_SECONDS = 30.0
+TICK_S = 0.25
+BACKOFF_S_MIN = 0.25
+BACKOFF_S_MAX = 5.0
+QUOTA_RETRY_S = 60.0
+RESTORED_PAUSE_S = 30.0
 """Delay of the resync after the exporter was restored from a backup.
 
 Right after a restore, the exporter lists the outdated instances of the backup. The delay gives dead instances time to
@@ -56,7 +56,7 @@ expire, and missing ones time to register again.
 COMMIT_TIMEOUT_MS = 5_000
 BATCHES_PER_SECOND = 20
 CHANGES_PER_SECOND = 5_000
-CATCH_UP_SECONDS = 0.05
+CATCH_UP_S = 0.05
 
 _RESYNC_REASONS = ("history", "scope", "compacted")
 
@@ -108,7 +108,7 @@ class Follower:
         """The URL in use. None: choose one at random, so that importers spread over the exporter's members."""
         self._client: ExporterClient | None = None
         self._backoff = ExponentialBackoff(
-            BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX, jitter=0.25, random=self._environment.rng.random
+            BACKOFF_S_MIN, BACKOFF_S_MAX, jitter=0.25, random=self._environment.rng.random
         )
         self._next_batch_s = self._loop.time()
         self._round_trip_s = 0.0
@@ -129,7 +129,7 @@ class Follower:
                 elif self._is_my_turn(current):
                     await self._attempt(current)
                 else:
-                    await asyncio.sleep(TICK_SECONDS)
+                    await asyncio.sleep(TICK_S)
         finally:
             await self._disconnect()
 
@@ -151,10 +151,8 @@ class Follower:
         rank = voters.index(status.node_id)
         if current.member is None and rank == 0:
             return True
-        patience_s = (
-            FIRST_COPY_TAKEOVER_SECONDS if current.member is None and current.cursor is None else TAKEOVER_SECONDS
-        )
-        return self._loop.time() - self._step_seen_s >= patience_s + rank * TAKEOVER_STAGGER_SECONDS
+        timeout_s = FIRST_COPY_TAKEOVER_S if current.member is None and current.cursor is None else TAKEOVER_S
+        return self._loop.time() - self._step_seen_s >= timeout_s + rank * TAKEOVER_STAGGER_S
 
     async def _attempt(self, current: Import) -> None:
         link = current.link
@@ -168,14 +166,14 @@ class Follower:
             else:
                 await self._poll(current, current.cursor, self._client, url)
         except _Superseded:
-            await self._pause(BACKOFF_SECONDS_MIN)
+            await self._pause(BACKOFF_S_MIN)
         except LinkError as exc:
             self._record(exc.reason, exc.message)
             self._url = link.urls[(link.urls.index(url) + 1) % len(link.urls)]
             await self._disconnect()
             if exc.reason == "quota":
                 self._resync_reason = "quota"
-            await self._pause(QUOTA_RETRY_SECONDS if exc.reason == "quota" else self._backoff.next_delay_s())
+            await self._pause(QUOTA_RETRY_S if exc.reason == "quota" else self._backoff.next_delay_s())
 
     async def _poll(self, current: Import, cursor: str, client: ExporterClient, url: str) -> None:
         """Fetch and commit the next page of changes.
@@ -192,8 +190,8 @@ class Follower:
         if isinstance(head, Resync):
             self._resync_reason = head.resync if head.resync in _RESYNC_REASONS else "other"
             if head.resync == "history":
-                self._record("restored", f"the exporter was restored; a resync follows in {RESTORED_PAUSE_SECONDS:g} s")
-            await self._pause(RESTORED_PAUSE_SECONDS if head.resync == "history" else self._backoff.next_delay_s())
+                self._record("restored", f"the exporter was restored; a resync follows in {RESTORED_PAUSE_S:g} s")
+            await self._pause(RESTORED_PAUSE_S if head.resync == "history" else self._backoff.next_delay_s())
             return
         if head.revision < current.revision:
             raise LinkError("malformed", f"{url}: the revision falls from {current.revision} to {head.revision}")
@@ -265,7 +263,7 @@ class Follower:
         """
         await self._throttle()
         # During a resync, a late batch shortens the next pause, so that the average rate reaches the limit.
-        due_s = max(self._next_batch_s, self._loop.time() - (CATCH_UP_SECONDS if head is None else 0))
+        due_s = max(self._next_batch_s, self._loop.time() - (CATCH_UP_S if head is None else 0))
         self._next_batch_s = due_s + max(1 / BATCHES_PER_SECOND, len(changes) / CHANGES_PER_SECOND)
         cursor, revision = (None, 0) if head is None else (head.cursor, head.revision)
         member, new_urls = self._node.status().node_id, () if urls == current.link.urls else urls
@@ -339,11 +337,11 @@ class Follower:
 
     async def _pause(self, seconds: float) -> None:
         """Wait, but no longer than until somebody else changes the import."""
-        for _ in range(int(seconds / TICK_SECONDS)):
+        for _ in range(int(seconds / TICK_S)):
             if self._is_superseded():
                 return
-            await asyncio.sleep(TICK_SECONDS)
-        await asyncio.sleep(seconds % TICK_SECONDS)
+            await asyncio.sleep(TICK_S)
+        await asyncio.sleep(seconds % TICK_S)
 
     def _require_own_step(self) -> None:
         if self._is_superseded():

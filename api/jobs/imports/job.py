@@ -10,7 +10,7 @@ from random import Random
 
 from artemis.api.config.addresses import Url
 from artemis.api.jobs.imports.client import ExporterClient, LinkError
-from artemis.api.jobs.imports.follower import BACKOFF_SECONDS_MAX, Environment, Follower, is_https
+from artemis.api.jobs.imports.follower import BACKOFF_S_MAX, Environment, Follower, is_https
 from artemis.api.jobs.imports.transport import Connector
 from artemis.api.jobs.imports.wire import Resync
 from artemis.api.service.regions.export import NOW
@@ -111,7 +111,7 @@ class ImportJob:
             self._forget(name)
         else:
             logger.error("the follower of %s has failed, and starts again", name, exc_info=task.exception())
-            task.get_loop().call_later(BACKOFF_SECONDS_MAX, self._forget, name)
+            task.get_loop().call_later(BACKOFF_S_MAX, self._forget, name)
 
     def _forget(self, name: str) -> None:
         del self._tasks[name], self.followers[name]

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 Connector = Callable[[str | None], Awaitable["httpx.AsyncBaseTransport"]]
 """Makes a transport that trusts the given PEM certificates, or those of the system. Raises ``OSError``."""
 
-KEEP_ALIVE_SECONDS = 30.0
+KEEP_ALIVE_S = 30.0
 
 
 def connector(settings: ImportSettings) -> Connector:
@@ -34,7 +34,7 @@ def connector(settings: ImportSettings) -> Connector:
 def _transport(ca: str | None, settings: ImportSettings) -> httpx.AsyncBaseTransport:
     import httpx
 
-    limits = httpx.Limits(keepalive_expiry=KEEP_ALIVE_SECONDS)
+    limits = httpx.Limits(keepalive_expiry=KEEP_ALIVE_S)
     return httpx.AsyncHTTPTransport(_tls_context(ca, settings), limits=limits)
 
 

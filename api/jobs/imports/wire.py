@@ -144,5 +144,5 @@ def to_put(received: ExportedInstance) -> RemotePut:
     center = data_center(known.data_center_info.name, known.data_center_info.metadata)
     # ``sent_id="given"`` makes Eureka responses include ``instanceId``. Without it, clients identify an instance by its
     # host name, which may occur in both regions.
-    native = replace(known, data_center_info=center, sent_id="given").to_native()
-    return RemotePut(Instance(**fields), replace(native, drained=False))
+    foreign = replace(known, data_center_info=center, sent_id="given").to_foreign()
+    return RemotePut(Instance(**fields), replace(foreign, drained=False))

@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 UNSENT_BYTES_MAX = 64 * 1024 * 1024
 """The channel is closed if more than this is unsent. Above half of this size, new calls are refused."""
 READ_BUFFER_BYTES = 1024 * 1024
-RECHECK_SECONDS = 0.1
+RECHECK_S = 0.1
 """How often a call that has outlasted its timeout checks whether the timeout is still being extended."""
 
 _ErrorKind = Literal["unavailable", "input", "config"]
@@ -121,7 +121,7 @@ class Channel:
 
     def _on_timeout(self, number: int, is_extended: Callable[[], bool]) -> None:
         if is_extended():
-            self._timers[number] = self._loop.call_later(RECHECK_SECONDS, self._on_timeout, number, is_extended)
+            self._timers[number] = self._loop.call_later(RECHECK_S, self._on_timeout, number, is_extended)
         else:
             self._resolve(number, None)
 

@@ -17,7 +17,7 @@ from artemis.access.tokens import Token
 from artemis.api.config.machine import this_machine
 from artemis.api.config.settings import Config
 from artemis.api.jobs.supervisor import ChildProcess
-from artemis.api.load.processes import CALL_SECONDS, Args, Processes, T, Usage, resolved
+from artemis.api.load.processes import CALL_S, Args, Processes, T, Usage, resolved
 from artemis.api.node.workers.channel import READ_BUFFER_BYTES, Channel, Procedure, decoder
 from artemis.api.node.workers.messages import Position, Settings, Setup, Tick
 from artemis.api.node.workers.shared_memory import (
@@ -43,15 +43,15 @@ from artemis.errors import Unavailable
 from artemis.model import Instance
 from artemis.outcomes import Outcome
 
-TICK_SECONDS = 0.1
+TICK_S = 0.1
 """How often workers get the status. A worker's lag is counted in these ticks rather than in seconds, so that a stall of
 the consensus process does not count as worker lag."""
 BEHIND_TICKS_MAX = 50
 LOADING_TICKS_MAX = 1200
 """Replaces ``BEHIND_TICKS_MAX`` while a worker starts or loads a snapshot."""
-COLLECT_SECONDS = 2.0
+COLLECT_S = 2.0
 """Timeout of a call to all workers. A worker that takes longer is left out of the results."""
-EXIT_SECONDS = 2.0
+EXIT_S = 2.0
 """How long after ``shutdown_timeout_s`` a worker is killed."""
 
 
@@ -137,7 +137,7 @@ class WorkerPool(Processes):
         return 1 + len(self.workers)
 
     def in_consensus(
-        self, name: str, function: Callable[[*Args], Awaitable[T]], timeout_s: float = CALL_SECONDS
+        self, name: str, function: Callable[[*Args], Awaitable[T]], timeout_s: float = CALL_S
     ) -> Callable[[*Args], Awaitable[T]]:
         self.procedures[name] = Procedure(function)
         return function
@@ -156,7 +156,7 @@ class WorkerPool(Processes):
 
     async def _call_all(self, name: str, args: tuple[object, ...], result: Any) -> list[Any]:
         channels = [worker.channel for worker in self.workers if worker.channel and not worker.child.problem]
-        calls = [channel.call(name, args, result, COLLECT_SECONDS) for channel in channels]
+        calls = [channel.call(name, args, result, COLLECT_S) for channel in channels]
         results = await asyncio.gather(*calls, return_exceptions=True)
         return [each for each in results if not isinstance(each, BaseException)]
 
@@ -209,7 +209,7 @@ class WorkerPool(Processes):
         """
         for each in self.sockets:
             each.close()
-        await asyncio.gather(*(worker.stop(self._config.shutdown_timeout_s + EXIT_SECONDS) for worker in self.workers))
+        await asyncio.gather(*(worker.stop(self._config.shutdown_timeout_s + EXIT_S) for worker in self.workers))
         self._ticking.cancel()
         if self._start_error is not None:
             raise StartError(self._start_error)
@@ -275,7 +275,7 @@ class WorkerPool(Processes):
             self._share_audit_state()
             self._notify_all("on_tick", tick := self.tick())
             self._was_healthy = not tick.status.reasons
-            await asyncio.sleep(TICK_SECONDS)
+            await asyncio.sleep(TICK_S)
 
 
 class WorkerProcess:
@@ -309,7 +309,7 @@ class WorkerProcess:
         if reached > self._snapshot_tick and behind < BEHIND_TICKS_MAX // 2 and not self.child.problem:
             self._ticks_max = BEHIND_TICKS_MAX
         elif behind > self._ticks_max:
-            self._failure = f"it is {self._ticks_max * TICK_SECONDS:g} s behind"
+            self._failure = f"it is {self._ticks_max * TICK_S:g} s behind"
             self.channel.close()
 
     async def session(self) -> str | None:
@@ -324,7 +324,7 @@ class WorkerProcess:
             # Send the listening sockets only after the worker has finished its slow imports. While importing, it would
             # not notice that the node has exited, and would keep a restarted node from binding the addresses.
             near.setblocking(False)
-            async with asyncio.timeout(LOADING_TICKS_MAX * TICK_SECONDS):
+            async with asyncio.timeout(LOADING_TICKS_MAX * TICK_S):
                 if not await asyncio.get_running_loop().sock_recv(near, 1):
                     return self._failure
             socket.send_fds(near, [b"."], [each.fileno() for each in pool.sockets])

@@ -24,18 +24,18 @@ from artemis.api.service.context import Deadline
 from artemis.commands import decode_entry
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.members import ConfigChange
-from artemis.consensus.readiness import STATUS_SECONDS
-from artemis.consensus.status import BEHIND_SECONDS, UNKNOWN_MS, MemberList, NodeStatus, ServingStatus
+from artemis.consensus.readiness import STATUS_S
+from artemis.consensus.status import BEHIND_S, UNKNOWN_MS, MemberList, NodeStatus, ServingStatus
 from artemis.deduplication import RequestId
 from artemis.errors import Unavailable
 from artemis.outcomes import Outcome
 from artemis.part import Command
 from artemis.registry import Registry
 
-REPLY_SECONDS = 0.25
+REPLY_S = 0.25
 """How long after a deadline a worker still waits for the reply. The reply is worth waiting for, because only the
 consensus process knows whether a timed-out write was sent to the leader."""
-SILENT_SECONDS = 1.0
+SILENT_S = 1.0
 """If the consensus process has not run for this long, the worker reports that no leader is known."""
 SILENT = "the consensus process of this node does not respond"
 
@@ -103,10 +103,10 @@ class Replica:
     async def _reach(self, sequence: int) -> None:
         # Stop waiting if the consensus process stalls before it has sent the missing entries. ``status`` then reports
         # not ready, which keeps the request from reading the outdated copy.
-        while self._sequence < sequence and (patience_s := SILENT_SECONDS - self._silent_s()) >= 0:
+        while self._sequence < sequence and (timeout_s := SILENT_S - self._silent_s()) >= 0:
             self.updated.clear()
             with suppress(TimeoutError):
-                async with asyncio.timeout(patience_s):
+                async with asyncio.timeout(timeout_s):
                     await self.updated.wait()
         self._status_until = 0.0
 
@@ -124,13 +124,13 @@ class Replica:
         """The last status of the consensus process. The staleness bound includes the age of that status."""
         now = CLOCK()
         if now >= self._status_until:
-            self._status_until = now + STATUS_SECONDS
+            self._status_until = now + STATUS_S
             status, silent_s = self._tick.status, self._silent_s()
             lag_ms = status.apply_lag_ms + int((self._status_until - self._tick.at) * 1000) + 1
             self._status = replace(status, apply_lag_ms=min(lag_ms, UNKNOWN_MS))
-            if silent_s > SILENT_SECONDS:
+            if silent_s > SILENT_S:
                 is_complete = self._sequence == self._memory.cells[SEQUENCE]
-                ready = status.ready and is_complete and silent_s <= BEHIND_SECONDS
+                ready = status.ready and is_complete and silent_s <= BEHIND_S
                 self._status = replace(self._status, known_leader=False, allowance_ms=0, ready=ready, reasons=(SILENT,))
         return self._status
 
@@ -145,7 +145,7 @@ class Replica:
         actor: Actor | None = None,
         linger_ms: int = 0,
     ) -> Awaitable[Outcome]:
-        if self._silent_s() > BEHIND_SECONDS:  # the client can then safely try another node
+        if self._silent_s() > BEHIND_S:  # the client can then safely try another node
             raise Unavailable(SILENT, definite=True)
         left = Deadline(timeout_ms, None, extension_ms_max)
         return self._call("propose", (command, request, address, actor, linger_ms), _OUTCOME, left, writes=True)
@@ -192,7 +192,7 @@ class Replica:
         timeout_s = left.timeout_ms / 1000
 
         def is_extended() -> bool:
-            return CLOCK() < started_at + left.extended_ms(self) / 1000 + REPLY_SECONDS
+            return CLOCK() < started_at + left.extended_ms(self) / 1000 + REPLY_S
 
         args = (*args, started_at + timeout_s, left.extension_ms_max)
-        return self._channel.call(name, args, result, timeout_s + REPLY_SECONDS, writes=writes, is_extended=is_extended)
+        return self._channel.call(name, args, result, timeout_s + REPLY_S, writes=writes, is_extended=is_extended)

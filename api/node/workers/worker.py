@@ -20,7 +20,7 @@ from prometheus_client import CollectorRegistry
 
 from artemis.api.http.application import Application
 from artemis.api.load.meter import StallLog
-from artemis.api.load.processes import CALL_SECONDS, Args, Processes, T, Usage
+from artemis.api.load.processes import CALL_S, Args, Processes, T, Usage
 from artemis.api.node.app import create_app
 from artemis.api.node.metrics import CallbackCollector, EventLoopMetrics, handshake_metrics, stderr_metrics
 from artemis.api.node.workers.anonymous_file import create_anonymous_file
@@ -73,7 +73,7 @@ class Worker(Processes):
         return self._memory.usage(name)
 
     def in_consensus(
-        self, name: str, function: Callable[[*Args], Awaitable[T]], timeout_s: float = CALL_SECONDS
+        self, name: str, function: Callable[[*Args], Awaitable[T]], timeout_s: float = CALL_S
     ) -> Callable[[*Args], Awaitable[T]]:
         result = decoder(Procedure(function).result_type)
         return lambda *args: self._channel.call(name, args, result, timeout_s, writes=True)
@@ -83,7 +83,7 @@ class Worker(Processes):
     ) -> Callable[[*Args], Awaitable[list[T]]]:
         procedure = self._procedures[name] = Procedure(function)
         results = decoder(list.__class_getitem__(procedure.result_type))
-        return lambda *args: self._channel.call(name, args, results, CALL_SECONDS)
+        return lambda *args: self._channel.call(name, args, results, CALL_S)
 
     # Called by the consensus process
 
@@ -153,7 +153,7 @@ class Worker(Processes):
     async def close(self) -> None:
         """Wait until the consensus process has all messages, such as the last lines of the audit log."""
         with suppress(Unavailable):
-            await self._channel.call("liveness", (), decoder(None), CALL_SECONDS)
+            await self._channel.call("liveness", (), decoder(None), CALL_S)
 
     def _on_channel_closed(self, following: asyncio.Task[None]) -> None:
         if not following.cancelled() and (error := following.exception()) is not None:

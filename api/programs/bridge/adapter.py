@@ -20,7 +20,7 @@ from typing import NamedTuple
 import msgspec
 
 from artemis.client import AsyncArtemisClient
-from artemis.model import Instance, NativeRegistration, canonical
+from artemis.model import ForeignRegistration, Instance, canonical
 
 MARKER = "artemis_bridge"
 """Metadata key of a copy, on either side. Its value is the name of the bridge."""
@@ -58,7 +58,7 @@ class Entry(NamedTuple):
     """
 
     instance: Instance
-    native: NativeRegistration | None = None
+    foreign: ForeignRegistration | None = None
 
 
 def digest_of(entry: Entry) -> str:

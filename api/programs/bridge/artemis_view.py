@@ -1,6 +1,6 @@
 """The bridge's view of Artemis: the *originals* that applications registered, and the *copies* that it wrote itself.
 
-A watch only says which services to read again. Its events lack the protocol-specific (native) registration, and the
+A watch only says which services to read again. Its events lack the protocol-specific (foreign) registration, and the
 state of *hidden* instances, which lookups omit because they are pulled out, failing or starting.
 """
 
@@ -17,7 +17,7 @@ from artemis.api.programs.mirror.reconciler import Owned, Reconciler
 from artemis.api.programs.mirror.registry import Registry, Row, instance_of
 from artemis.api.programs.mirror.status import Problem
 from artemis.client import ArtemisError, Instance, WatchChanges, WatchEvent, WatchInterrupted, WatchState
-from artemis.model import InstanceKey, NativeRegistration, canonical, identity
+from artemis.model import ForeignRegistration, InstanceKey, canonical, identity
 
 RELOAD_S = 60.0
 """Interval between reads of everything, which repair whatever has changed without an event."""
@@ -232,8 +232,8 @@ def _entry(instance: Instance, row: Row) -> Entry:
         status = "starting"
     else:
         status = "down"
-    native = row.get("native")
+    foreign = row.get("native")
     return Entry(
         instance.replace(status=status),
-        None if native is None else NativeRegistration(native["protocol"], b64decode(native["data"])),
+        None if foreign is None else ForeignRegistration(foreign["protocol"], b64decode(foreign["data"])),
     )

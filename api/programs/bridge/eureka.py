@@ -27,7 +27,7 @@ from msgspec import Raw, Struct
 from msgspec.structs import replace
 
 from artemis.api.common.endpoints import endpoint_of
-from artemis.api.common.foreign.eureka import derived_fields, native_fields, with_common_fields
+from artemis.api.common.foreign.eureka import derived_fields, foreign_fields, with_common_fields
 from artemis.api.common.instance_states import State
 from artemis.api.programs.bridge.adapter import (
     DIGEST,
@@ -268,7 +268,7 @@ class EurekaAdapter(Adapter):
             )
             is_drained = fields.reported_status == "OUT_OF_SERVICE"
             instance = with_common_fields(instance.replace(status=canonical(status)), stored)
-            value = Entry(instance, replace(stored.to_native(), drained=is_drained))
+            value = Entry(instance, replace(stored.to_foreign(), drained=is_drained))
         return _Parsed(handle.key, handle, value, fields.last_dirty_timestamp, sent.get("actionType") == "DELETED")
 
     def _is_date_of_copy(self, dirty_ms: int) -> bool:
@@ -429,10 +429,10 @@ def _describe(entry: Entry) -> dict[str, Any] | None:
     """The ``InstanceInfo`` that Eureka clients of Artemis get for an instance. None if they do not see it."""
     instance = entry.instance
     record = Record(
-        b"", instance.key, "", lease_id=0, revision=0, ttl_ms=1, granted_ms=0, deadline_ms=0, native=entry.native
+        b"", instance.key, "", lease_id=0, revision=0, ttl_ms=1, granted_ms=0, deadline_ms=0, foreign=entry.foreign
     )
-    fields, host, ip = native_fields(record), instance.machine_name, instance.ip
-    is_native = fields is not None
+    fields, host, ip = foreign_fields(record), instance.machine_name, instance.ip
+    is_from_eureka = fields is not None
     if fields is None or not host or not ip:
         endpoint = endpoint_of(instance)
         if endpoint is None or not endpoint[2]:
@@ -442,6 +442,6 @@ def _describe(entry: Entry) -> dict[str, Any] | None:
     shown = ListedInstance(record, instance, replace(fields, override=None), host, ip, State.UP, is_excluded=False)
     described: dict[str, Any] = describe(shown, 0)
     del described["lastUpdatedTimestamp"], described["actionType"]
-    if not is_native:  # Eureka turns keys into XML elements unchecked, and one bad name breaks its whole listing
+    if not is_from_eureka:  # Eureka turns keys into XML elements unchecked, and one bad name breaks its whole listing
         described["metadata"] = {key: text for key, text in described["metadata"].items() if _XML_NAME.fullmatch(key)}
     return described

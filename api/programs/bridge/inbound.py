@@ -10,7 +10,7 @@ from artemis.api.programs.bridge.old_view import OldView
 from artemis.api.programs.bridge.settings import Settings, Status
 from artemis.api.programs.mirror.status import Problem
 from artemis.client import Instance
-from artemis.model import InstanceKey, NativeRegistration
+from artemis.model import ForeignRegistration, InstanceKey
 
 PULLED_OUT = "its copy is pulled out in Artemis, but callers of the old registry still find it; drain it there"
 
@@ -36,8 +36,8 @@ class Inbound:
         """Make one pass. Raises ``ArtemisError``."""
         reconciler = self._artemis.reconciler
         await reconciler.renew()
-        desired, natives = self._desired()
-        await reconciler.write(desired, keep=self._must_stay, natives=natives)
+        desired, foreign_registrations = self._desired()
+        await reconciler.write(desired, keep=self._must_stay, foreign_registrations=foreign_registrations)
         if self._old.is_current:
             self._status.starting -= {"in"}
         self._report(sum(key not in desired for key in reconciler.owned))
@@ -53,7 +53,7 @@ class Inbound:
                 found[_key(key)] = "its copy in Artemis is outdated"
         return found | dict.fromkeys(self._artemis.pulled_out_copies, PULLED_OUT)
 
-    def _desired(self) -> tuple[dict[InstanceKey, Instance], dict[InstanceKey, NativeRegistration]]:
+    def _desired(self) -> tuple[dict[InstanceKey, Instance], dict[InstanceKey, ForeignRegistration]]:
         if not self._old.is_current:
             return {}, {}  # the last listing may name instances that are gone, so nothing is registered from it
         prepared = {}
@@ -63,7 +63,7 @@ class Inbound:
                 prepared[key] = known if known is not None and known.entry == entry else self._prepare(entry)
         self._prepared = prepared
         desired = {each.key: each.copy for each in prepared.values()}
-        return desired, {each.key: each.entry.native for each in prepared.values() if each.entry.native is not None}
+        return desired, {each.key: each.entry.foreign for each in prepared.values() if each.entry.foreign is not None}
 
     def _prepare(self, entry: Entry) -> _Prepared:
         instance = entry.instance

@@ -32,7 +32,7 @@ from artemis.api.programs.bridge.adapter import (
     valid_digest,
 )
 from artemis.api.programs.bridge.http import BODY_BYTES_MAX, INSTANCE_BYTES_MAX, INSTANCES_MAX, Http, Response
-from artemis.model import Instance, NativeRegistration, canonical, is_available
+from artemis.model import ForeignRegistration, Instance, canonical, is_serving
 
 PREFIXES = ("/artemis/api", "/api")
 """The Java server 2.x serves ``/artemis/api``. For 1.x, the configured URL includes the context path."""
@@ -42,7 +42,7 @@ FRAGMENT = f"#{MARKER}="
 LOOKUP_SERVICES_MAX = 100
 NO_ADDRESS = "it has no address"
 
-_LISTED, _PULLED_OUT = NativeRegistration(COPY_PROTOCOL, b""), NativeRegistration(COPY_PROTOCOL, b"", drained=True)
+_LISTED, _PULLED_OUT = ForeignRegistration(COPY_PROTOCOL, b""), ForeignRegistration(COPY_PROTOCOL, b"", drained=True)
 _FIELDS = {spelling: name for name in Instance.__struct_fields__ for spelling in (name, camel(name))}
 _KEY_FIELDS = ("region_id", "zone_id", "service_id", "group_id", "instance_id")
 
@@ -337,7 +337,7 @@ def _add(listing: Listing, key: Key, value: Entry | Copy | str | None) -> None:
 
 
 def _preference(entry: Entry) -> tuple[bool, bytes]:
-    return is_available(entry.instance), msgspec.json.encode(entry.instance, order="sorted")
+    return is_serving(entry.instance), msgspec.json.encode(entry.instance, order="sorted")
 
 
 def _reference(instance: Instance) -> Instance:

@@ -198,7 +198,7 @@ def read(path: str, **query: str | int | Sequence[str] | None) -> dict[str, Any]
     meta = click.get_current_context().meta
     query["consistency"] = meta.get(_CONSISTENCY)
     strict = query["consistency"] == "linearizable"
-    with PatientReader(f"/api/{path}", timeout_s() if strict else timeout_s() / 2) as reader:
+    with ReportReader(f"/api/{path}", timeout_s() if strict else timeout_s() / 2) as reader:
         try:
             reply = reader.get(query)
         except Unavailable as exc:
@@ -244,7 +244,7 @@ class _TooSlow(Unavailable):
     """A node is running, but has not finished a response in time."""
 
 
-class PatientReader(ExitStack):
+class ReportReader(ExitStack):
     """Reads one route, and tells a slow response from a node that hangs.
 
     Short timeouts let a command leave a hung node quickly, but a report on a large registry can take longer. So a
@@ -259,20 +259,20 @@ class PatientReader(ExitStack):
         self._budget_s = budget_s
         self._client = self.enter_context(connect(budget_s=budget_s))
         self._probe = _Probe()
-        self._is_patient = False
+        self._uses_full_timeout = False
 
     def get(self, query: Mapping[str, str | int | Sequence[str] | None]) -> Reply:
         try:
-            with nullcontext() if self._is_patient else self._probe.ending_after(self._budget_s):
+            with nullcontext() if self._uses_full_timeout else self._probe.ending_after(self._budget_s):
                 reply = self._client.request(self._path, query)
         except Unavailable as exc:
             attempts = getattr(exc, "attempts", ())
             timed_out = [each.node for each in attempts if each.reached and each.status is None]
-            if not self._is_patient:
+            if not self._uses_full_timeout:
                 url = self._probe.choose(_configured_urls(timed_out), needs_leader=query["consistency"] != "stale")
                 if url is None:
                     raise
-                self._is_patient = True
+                self._uses_full_timeout = True
                 self._client = self.enter_context(connect_to(url, options().timeout or LONG_TIMEOUT_S))
                 return self.get(query)
             if timed_out:

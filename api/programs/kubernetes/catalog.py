@@ -19,7 +19,7 @@ from artemis.api.programs.kubernetes.slices import Exported, endpoints_of
 from artemis.api.programs.kubernetes.status import Problem, Status
 from artemis.api.programs.mirror.registry import Registry, instance_of
 from artemis.client import ArtemisError, Instance, WatchChanges, WatchEvent, WatchInterrupted, WatchState
-from artemis.model import InstanceKey, canonical, is_available
+from artemis.model import InstanceKey, canonical, is_serving
 from artemis.traffic.weights import CANARY
 
 RETRY_S = 2.0
@@ -188,7 +188,7 @@ class Catalog:
 
     def _gets_traffic(self, instance: Instance) -> bool:
         with_share = self._with_share.get(instance.key.service_id)
-        return is_available(instance) and (with_share is None or (instance.instance_id, instance.url) in with_share)
+        return is_serving(instance) and (with_share is None or (instance.instance_id, instance.url) in with_share)
 
     async def _read_shares(self) -> None:
         for service_id in sorted(self._check_shares):

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from artemis.api.programs.mirror.registry import Registry, Write
 from artemis.api.programs.mirror.status import BaseStatus
 from artemis.client import ArtemisError, Instance
-from artemis.model import InstanceKey, NativeRegistration
+from artemis.model import ForeignRegistration, InstanceKey
 
 TAKEN = "somebody else has registered an instance with this id"
 
@@ -100,7 +100,7 @@ class Reconciler:
         desired: Mapping[InstanceKey, Instance],
         *,
         keep: Callable[[InstanceKey], bool] = lambda _: False,
-        natives: Mapping[InstanceKey, NativeRegistration] | None = None,
+        foreign_registrations: Mapping[InstanceKey, ForeignRegistration] | None = None,
     ) -> bool:
         """Register what is new or changed, and remove the rest. Return whether anything was removed.
 
@@ -115,13 +115,13 @@ class Reconciler:
             owned = self.owned.get(key)
             if key in self.rejected or (owned and owned.instance is instance and owned.ttl_ms == self._ttl_ms):
                 continue
-            native = natives.get(key) if natives else None
+            foreign = foreign_registrations.get(key) if foreign_registrations else None
             if owned is None:
-                added.append(Write(instance, 0, native))
+                added.append(Write(instance, 0, foreign))
             elif owned.ttl_ms == self._ttl_ms and self._is_same(owned.instance, instance):
                 self.owned[key] = owned._replace(instance=instance)  # share one object with the caller
             else:
-                changed.append(Write(instance, owned.epoch, native))
+                changed.append(Write(instance, owned.epoch, foreign))
         try:
             # Additions have their own requests, because a full quota rejects a request as a whole. Removals come last,
             # so that a service is never empty while its instances are replaced.

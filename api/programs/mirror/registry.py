@@ -17,7 +17,7 @@ from artemis.api.programs.mirror.leadership import Fence, Leadership
 from artemis.client import AsyncArtemisClient, Instance, InvalidInput, LockLost, Refused
 from artemis.client.base import access_token_of
 from artemis.client.connection.tokens import using_file_token
-from artemis.model import InstanceKey, NativeRegistration, identity
+from artemis.model import ForeignRegistration, InstanceKey, identity
 
 PAGE_SIZE = 1_000
 BATCH_SIZE = 500
@@ -35,7 +35,7 @@ class Write(NamedTuple):
     instance: Instance
     epoch: int | None
     """The lease epoch that it must have. 0: it must not exist. None: unknown, so there is no condition."""
-    native: NativeRegistration | None = None
+    foreign: ForeignRegistration | None = None
 
 
 class Result(NamedTuple):
@@ -171,8 +171,8 @@ class DryRunRegistry(Registry):
 
 def _registration(write: Write, ttl_ms: int) -> Row:
     row = {**asdict(write.instance), "lease_ttl_ms": ttl_ms, "expected_epoch": write.epoch}
-    if write.native is not None:
-        row["native"] = asdict(write.native)
+    if write.foreign is not None:
+        row["native"] = asdict(write.foreign)
     return row
 
 

@@ -31,7 +31,7 @@ from artemis.checks.commands import TtlVerdict
 from artemis.errors import Unavailable
 from artemis.model import CheckStatus, Verdict, canonical, identity
 
-PROBE_SECONDS = 120.0
+PROBE_S = 120.0
 """Timeout of a probe that is delegated to the consensus process. It exceeds the timeout of any check."""
 _VERDICTS: tuple[Verdict, ...] = get_args(Verdict)
 
@@ -64,7 +64,7 @@ class CheckRoutes:
         self._deps = deps
         self._deployment = deployment
         self._checks = deps.layer.checks
-        self._probe_from_node = deps.processes.in_consensus("probe", self._probe, PROBE_SECONDS)
+        self._probe_from_node = deps.processes.in_consensus("probe", self._probe, PROBE_S)
 
     async def _probe(self, target: CheckTarget) -> ProbeResult:
         if self._deployment.probe is None:

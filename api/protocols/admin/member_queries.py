@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.consensus.queries import PAYLOAD_BYTES_MAX, TIMEOUT_SECONDS, MemberQueries
+from artemis.consensus.queries import PAYLOAD_BYTES_MAX, TIMEOUT_S, MemberQueries
 from artemis.errors import Unavailable
 
 ROWS_BYTES_MAX = PAYLOAD_BYTES_MAX - 1024
@@ -34,7 +34,7 @@ class QueryRouter:
         self._handlers[kind] = handler
 
     async def ask_peers(
-        self, query: msgspec.Struct, reply_type: type[T], timeout_s: float = TIMEOUT_SECONDS
+        self, query: msgspec.Struct, reply_type: type[T], timeout_s: float = TIMEOUT_S
     ) -> tuple[dict[str, T], list[str]]:
         """Return the replies by member, and the members that did not reply.
 

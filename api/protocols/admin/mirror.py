@@ -8,7 +8,7 @@ from __future__ import annotations
 from base64 import b64encode
 from typing import Annotated
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 from msgspec.structs import asdict
 
 from artemis.api.common.integers import INT32_MAX, INT32_MIN, INT64_MAX
@@ -24,12 +24,12 @@ from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.mirror import ITEMS_MAX, Change, MirroredRecord
 from artemis.api.service.validation import Expected
 from artemis.coordination.commands import HoldsLock
-from artemis.model import Instance, NativeRegistration
+from artemis.model import ForeignRegistration, Instance
 
 Number = Annotated[int, Meta(ge=0, le=INT64_MAX)]
 
 
-class NativeBody(Struct, frozen=True, forbid_unknown_fields=True):
+class ForeignBody(Struct, frozen=True, forbid_unknown_fields=True):
     protocol: str
     data: bytes = b""
     drained: bool = False
@@ -51,7 +51,7 @@ class ChangeBody(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     health_check_url: str | None = None
     status: str | None = None
     metadata: dict[str, str | None] | None = None
-    native: NativeBody | None = None
+    foreign: ForeignBody | None = field(default=None, name="native")
     lease_ttl_ms: Number | None = None
     expected_epoch: Expected = None
     remove: bool = False
@@ -68,7 +68,7 @@ class WriteBody(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 async def instances(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """List instances, each with its protocol-specific (native) registration and whether it gets traffic."""
+    """List instances, each with its protocol-specific (foreign) registration and whether it gets traffic."""
     wanted = inventory_query(deps, request, (), "service")
 
     async def query() -> Fields:
@@ -99,8 +99,8 @@ def _change(sent: ChangeBody, position: int) -> Change:
     if sent.remove == (sent.lease_ttl_ms is not None):
         raise bad_request(f"changes[{position}]: must have either lease_ttl_ms or remove")
     instance = Instance(**{name: getattr(sent, name) for name in Instance.__struct_fields__})
-    native = None if sent.native is None else NativeRegistration(**asdict(sent.native))
-    return Change(instance, sent.expected_epoch, sent.lease_ttl_ms, native)
+    foreign = None if sent.foreign is None else ForeignRegistration(**asdict(sent.foreign))
+    return Change(instance, sent.expected_epoch, sent.lease_ttl_ms, foreign)
 
 
 def _row(row: MirroredRecord) -> Fields:
@@ -109,6 +109,6 @@ def _row(row: MirroredRecord) -> Fields:
     fields["metadata"] = None if instance.metadata is None else DataMap(instance.metadata)
     fields |= {"state": row.state.value, "getsTraffic": row.gets_traffic}
     fields |= {"leaseEpoch": record.lease_id, "leaseTtlMs": record.ttl_ms}
-    if row.native is not None:
-        fields["native"] = {"protocol": row.native.protocol, "data": b64encode(row.native.data).decode()}
+    if row.foreign is not None:
+        fields["native"] = {"protocol": row.foreign.protocol, "data": b64encode(row.foreign.data).decode()}
     return fields

@@ -18,18 +18,18 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.options import read_number, read_parameters
 from artemis.api.http.readers import READS_KEPT, WINDOW_S, ReaderIdentity, ReaderSample
 from artemis.api.http.responses import ApiResponse
-from artemis.api.load.processes import CALL_SECONDS
+from artemis.api.load.processes import CALL_S
 from artemis.api.protocols.admin.member_queries import QueryRouter, rows_for_reply
 from artemis.api.protocols.admin.schemas import Reader, Readers, ReadersWarning
 from artemis.api.protocols.common.bodies import to_fields
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, MEDIUM_BATCH_SIZE, slices
-from artemis.consensus.queries import TIMEOUT_SECONDS
+from artemis.consensus.queries import TIMEOUT_S
 from artemis.model import canonical
 
 ROWS_MAX = 1_000
-WAIT_MS_MAX = int(1000 * TIMEOUT_SECONDS)
+WAIT_MS_MAX = int(1000 * TIMEOUT_S)
 
 
 class ListReaders(msgspec.Struct, tag=True):
@@ -58,7 +58,7 @@ class ReaderList:
         self._queries = queries
         self._of_processes: Callable[[ListReaders], Awaitable[list[ReaderTable]]]
         self._of_processes = deps.processes.in_all("readers", self._of_process)
-        timeout_s = CALL_SECONDS + 2 * TIMEOUT_SECONDS
+        timeout_s = CALL_S + 2 * TIMEOUT_S
         self._list_cluster = deps.processes.in_consensus("cluster-readers", self._of_cluster, timeout_s)
         queries.handle(ListReaders, self._of_node)
 

@@ -43,7 +43,7 @@ VERSION = version("artemis-registry")
 TASKS_MAX = 2_000
 """Maximum number of tasks that the debug report inspects, which takes a few milliseconds."""
 DEPTH_MAX = 20
-RELOAD_SECONDS = 60.0
+RELOAD_S = 60.0
 
 
 class NodeRoutes:
@@ -52,7 +52,7 @@ class NodeRoutes:
     def __init__(self, deps: Dependencies, deployment: Deployment) -> None:
         self._deps = deps
         self._deployment = deployment
-        self._reload_node = deps.processes.in_consensus("reload", self._reload, RELOAD_SECONDS)
+        self._reload_node = deps.processes.in_consensus("reload", self._reload, RELOAD_S)
         self._debug_all = deps.processes.in_all("debug", _log_and_stacks)
 
     async def report(self, request: DialectRequest) -> ApiResponse:

@@ -15,7 +15,7 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import read_parameters
 from artemis.api.http.responses import ApiResponse
-from artemis.api.load.processes import CALL_SECONDS
+from artemis.api.load.processes import CALL_S
 from artemis.api.load.queue import Client
 from artemis.api.protocols.admin.member_queries import QueryRouter, rows_for_reply
 from artemis.api.protocols.admin.schemas import Listeners
@@ -24,7 +24,7 @@ from artemis.api.protocols.common.deployment import Deployment
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.common.watchers import ROWS_MAX, SERVICES_SHOWN, Listener
 from artemis.api.protocols.dialects.parsing import DialectRequest
-from artemis.consensus.queries import TIMEOUT_SECONDS
+from artemis.consensus.queries import TIMEOUT_S
 from artemis.model import canonical
 
 
@@ -42,7 +42,7 @@ class WatcherList:
         self._deps = deps
         self._list_all = deps.processes.in_all("watchers", self._list)
         self._list_xds = deps.processes.in_consensus("xds-watchers", self._ask_xds_process)
-        timeout_s = CALL_SECONDS + 2 * TIMEOUT_SECONDS
+        timeout_s = CALL_S + 2 * TIMEOUT_S
         self._list_cluster = deps.processes.in_consensus("cluster-watchers", self._of_all_members, timeout_s)
         self._queries = queries
         queries.handle(ListWatchers, self._reply_to_member)

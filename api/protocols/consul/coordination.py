@@ -33,9 +33,9 @@ from artemis.api.service.discovery.consistency import ReadOptions, ReadResult
 from artemis.api.service.writes.retries import idempotency_key
 from artemis.errors import ArtemisError, Unavailable
 
-PATIENCE_MS = 7_000
+LEADER_WAIT_MS = 7_000
 """How long a request waits for a leader, unless it names a timeout. It is Consul's ``rpc_hold_timeout``."""
-PATIENCE_MS_MIN = 500
+LEADER_WAIT_MS_MIN = 500
 RETRY_S = 0.05
 LEADER_CHECK_S = 2.0
 """How often a ``consistent`` blocking query checks for a leader. Lock holders watch their lock with such queries."""
@@ -98,11 +98,11 @@ class Coordination:
         if named_ms is not None:
             return Deadline(named_ms, elapsed).started()
         settings, status = self._deps.settings, self._deps.node.serving_status()
-        patience_ms = max(settings.request_timeout_ms, min(PATIENCE_MS, settings.request_timeout_ms_max))
+        leader_wait_ms = max(settings.request_timeout_ms, min(LEADER_WAIT_MS, settings.request_timeout_ms_max))
         # Subtract the time since the leader was lost. A lock holder that uses a partitioned member then exhausts its
         # retries, and stops, before the rest of the cluster can give its lock to another client.
         spent_ms = status.apply_lag_ms if status.ready and not status.known_leader else 0
-        timeout_ms = max(patience_ms - spent_ms, PATIENCE_MS_MIN)
+        timeout_ms = max(leader_wait_ms - spent_ms, LEADER_WAIT_MS_MIN)
         return Deadline.default(timeout_ms, settings.request_timeout_ms_max, elapsed).started()
 
     async def retrying(self, deadline: Deadline, attempt: Callable[[], Awaitable[T]]) -> T:

@@ -124,7 +124,7 @@ class Encoder:
     def listed_service(self, record: Record, table: RoutingTable) -> ListedService | None:
         """The part of ``entry`` that needs neither the node nor the checks. None if the instance has no usable host."""
         is_local = record.imported_from is None
-        stored = decode(record.native) if is_local else None
+        stored = decode(record.foreign) if is_local else None
         registration = (stored or describe(record)) if is_local else self._describe_import(record)
         if registration is None or registration.service is None:
             return None

@@ -17,7 +17,7 @@ from artemis.api.http.response_cache import Content
 from artemis.api.protocols.common.long_poll import next_changes
 from artemis.api.protocols.consul.service_names import ServiceNames
 from artemis.api.service.discovery.feed import NodeTopic, Subscription
-from artemis.api.service.waiters import TIMER_SECONDS
+from artemis.api.service.waiters import TIMER_S
 
 GRID_S = 0.1
 GRID_WAIT_S_MIN = 2.0
@@ -44,7 +44,7 @@ class Wait:
 
     @property
     def has_expired(self) -> bool:
-        return self.left_s < TIMER_SECONDS
+        return self.left_s < TIMER_S
 
     async def for_change(
         self, services: Sequence[str] | None, region: str | None = None, nodes: NodeTopic | None = None

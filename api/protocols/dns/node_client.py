@@ -18,9 +18,9 @@ CACHE_BYTES_MAX = 16 * 1024 * 1024
 CACHE_OVERHEAD_BYTES = 800
 BATCH_SIZE = 100
 """Maximum number of names in one message to the node."""
-TIMEOUT_SECONDS = 1.0
+TIMEOUT_S = 1.0
 """How long to wait for the node before responding with SERVFAIL, so that resolvers try another server."""
-REPORT_SECONDS = 1.0
+REPORT_S = 1.0
 """Interval of the counter reports while there are no queries. The node also uses them as heartbeats."""
 
 _result_decoder = msgspec.msgpack.Decoder(NameResult | None)
@@ -76,7 +76,7 @@ class NodeClient:
         if cached is not None and cached.age(monotonic()) < 1:
             return cached
         try:
-            async with asyncio.timeout(TIMEOUT_SECONDS):
+            async with asyncio.timeout(TIMEOUT_S):
                 return await asyncio.shield(self.refresh(key))
         except TimeoutError:
             return CachedName(key, UNAVAILABLE, -inf)
@@ -115,7 +115,7 @@ class NodeClient:
             return
         gone = asyncio.ensure_future(self._reader.read(1))  # the node sends nothing unprompted, so this is EOF
         has_pending = asyncio.ensure_future(self._has_pending.wait())
-        await asyncio.wait((gone, has_pending), timeout=REPORT_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait((gone, has_pending), timeout=REPORT_S, return_when=asyncio.FIRST_COMPLETED)
         is_gone = gone.done()
         gone.cancel()
         has_pending.cancel()

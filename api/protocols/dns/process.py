@@ -22,7 +22,7 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 
 logger = logging.getLogger(__name__)
 
-SECONDS_PER_LOOKUP = 0.0001
+PAUSE_PER_LOOKUP_S = 0.0001
 """Pause per resolved name. It caps a flood of new names at 10,000 a second, a tenth of the node's time."""
 
 _batch_decoder = msgspec.msgpack.Decoder(QueryBatch)
@@ -95,4 +95,4 @@ class DnsProcess:
                 write_frame(writer, await self._directory.find(lookup))
                 await writer.drain()
                 self.child.note_alive()
-            await asyncio.sleep(SECONDS_PER_LOOKUP * len(self.report.lookups))
+            await asyncio.sleep(PAUSE_PER_LOOKUP_S * len(self.report.lookups))

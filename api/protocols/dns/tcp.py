@@ -12,7 +12,7 @@ from artemis.api.protocols.dns.responder import Responder
 from artemis.api.protocols.dns.wire import QUESTION_BYTES_MAX, is_query
 
 CONNECTIONS_MAX = 200
-IDLE_SECONDS = 10.0
+IDLE_S = 10.0
 """A connection is closed after this long without a complete query, or with unread responses."""
 PENDING_MAX = 8
 """Queries per connection that may wait for the node before reading pauses."""
@@ -60,7 +60,7 @@ class TcpServer:
     ) -> None:
         """Serve queries until ``IncompleteReadError`` (end of input), ``ConnectionError`` or ``TimeoutError``."""
         while True:
-            async with asyncio.timeout(IDLE_SECONDS):
+            async with asyncio.timeout(IDLE_S):
                 await writer.drain()
                 size = int.from_bytes(await reader.readexactly(2), "big")
                 message = await reader.readexactly(min(size, QUESTION_BYTES_MAX))

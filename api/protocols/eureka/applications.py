@@ -251,7 +251,7 @@ class Applications:
             table, action = RoutingTable(service), _action_of(change)
         else:
             lease = 0, change.revision, 0, change.clock_ms, 0
-            record = Record(change.encoded, key, key.instance_id, *lease, change.native, change.health)
+            record = Record(change.encoded, key, key.instance_id, *lease, change.foreign, change.health)
             table, action = EMPTY_TABLE, "DELETED"
         if change.source == "import":
             record = without_region(record, in_instance_id=False)
@@ -304,6 +304,6 @@ def _action_of(change: InstanceChange) -> Action | None:
 
     None for an instance that was registered through Eureka, whose last Eureka write determines the action.
     """
-    if change.native is not None and change.native.protocol == PROTOCOL:
+    if change.foreign is not None and change.foreign.protocol == PROTOCOL:
         return None
     return "ADDED" if change.type == "new" else "MODIFIED"

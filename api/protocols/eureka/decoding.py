@@ -178,7 +178,7 @@ def decode_instance(
         reported_status="UP" if status is None else status_named(status) or "UNKNOWN",
         override=sent.override(),
     )
-    if (group or fields.asg_name or fields.sid) and fields.to_native().size + _SERVER_BYTES > bytes_max:
+    if (group or fields.asg_name or fields.sid) and fields.to_foreign().size + _SERVER_BYTES > bytes_max:
         warnings.add("The registration nears quota_instance_bytes. Its appGroupName, asgName and sid were left out.")
         fields = replace(fields, app_group_name=None, asg_name=None, sid=None)
     host_name, ip = _addresses(host_name, ip, fields.home_page_url, warnings)

@@ -83,7 +83,7 @@ def describe(shown: ListedInstance, registered_ms: int, action: Action | None = 
     Renewal times are not reported, because every heartbeat would then invalidate the cached lists.
     """
     record, instance, fields = shown.record, shown.instance, shown.fields
-    is_native = record.native is not None and record.native.protocol == VIEW
+    is_from_eureka = record.foreign is not None and record.foreign.protocol == VIEW
     plain, secure = fields.ports
     described = {
         "instanceId": {"given": instance.instance_id, "empty": "", "absent": None}[fields.sent_id],
@@ -102,9 +102,9 @@ def describe(shown: ListedInstance, registered_ms: int, action: Action | None = 
             "registrationTimestamp": registered_ms,
             "lastRenewalTimestamp": registered_ms,
             "evictionTimestamp": registered_ms if action == "DELETED" else 0,
-            "serviceUpTimestamp": fields.service_up_timestamp if is_native else registered_ms,
+            "serviceUpTimestamp": fields.service_up_timestamp if is_from_eureka else registered_ms,
         },
-        "metadata": _without_nulls(instance.metadata or {}) if is_native else metadata_of(instance),
+        "metadata": _without_nulls(instance.metadata or {}) if is_from_eureka else metadata_of(instance),
         "appGroupName": fields.app_group_name,
         "homePageUrl": fields.home_page_url,
         "statusPageUrl": fields.status_page_url,
@@ -114,7 +114,7 @@ def describe(shown: ListedInstance, registered_ms: int, action: Action | None = 
         "secureVipAddress": fields.secure_vip_address,
         "isCoordinatingDiscoveryServer": "false",
         "lastUpdatedTimestamp": str(registered_ms),
-        "lastDirtyTimestamp": str(fields.last_dirty_timestamp or (0 if is_native else registered_ms)),
+        "lastDirtyTimestamp": str(fields.last_dirty_timestamp or (0 if is_from_eureka else registered_ms)),
         "actionType": action or ("MODIFIED" if fields.status_modified else "ADDED"),
         "asgName": fields.asg_name,
     }

@@ -32,7 +32,7 @@ from artemis.api.protocols.common.long_poll import client_gone
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.protocols.watch.common import MESSAGE_CHANGES_MAX, BatchEncoder, WatchParams, subscribe
 from artemis.api.server.extensions import CONNECTION, ClientConnection
-from artemis.api.service.discovery.feed import GRID_SECONDS, Behind, ChangeBatch, Subscription
+from artemis.api.service.discovery.feed import GRID_S, Behind, ChangeBatch, Subscription
 from artemis.errors import InvalidInput, Unavailable
 
 STREAM = "x-artemis-stream"
@@ -60,9 +60,9 @@ def read_bookmark_s(request: DialectRequest, ms_max: int) -> float | None:
     if CONNECTION not in request.scope:
         return None  # an ASGI server other than ours, which may collect the whole response
     seconds = max(LINE_INTERVAL_S, min(asked_ms, ms_max) / 1000)
-    # The change feed rounds the end of a long wait up to a multiple of ``GRID_SECONDS``. Shorten the wait by that much,
+    # The change feed rounds the end of a long wait up to a multiple of ``GRID_S``. Shorten the wait by that much,
     # so that the bookmark is not late.
-    return seconds - GRID_SECONDS if seconds >= 10 * GRID_SECONDS else seconds
+    return seconds - GRID_S if seconds >= 10 * GRID_S else seconds
 
 
 class WatchStream(ApiResponse):

@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 from artemis.api.protocols.common.deployment import XDS_HEADER
 from artemis.api.protocols.xds.messages import Alternative
 
-TIMEOUT_SECONDS = 2.0
+TIMEOUT_S = 2.0
 
 
 async def find_alternative(urls: Iterable[str | None], tls: ssl.SSLContext | None) -> Alternative:
@@ -42,9 +42,9 @@ def _probe(url: str, tls: ssl.SSLContext | None) -> Alternative:
         parts = urlsplit(url)
         connection: HTTPConnection
         if parts.scheme == "https":
-            connection = HTTPSConnection(parts.netloc, timeout=TIMEOUT_SECONDS, context=tls)
+            connection = HTTPSConnection(parts.netloc, timeout=TIMEOUT_S, context=tls)
         else:
-            connection = HTTPConnection(parts.netloc, timeout=TIMEOUT_SECONDS)
+            connection = HTTPConnection(parts.netloc, timeout=TIMEOUT_S)
         with contextlib.closing(connection):
             connection.request("GET", f"{parts.path}/readyz")
             with connection.getresponse() as response:

@@ -16,7 +16,7 @@ NAME_BYTES_MAX = 255
 NAME_RULE = f"must have 1 to {NAME_BYTES_MAX} bytes, and neither be * nor begin with xdstp:"
 NAMES_MAX = 10_000
 """Maximum number of resource names in one xDS request."""
-TICK_SECONDS = 0.5
+TICK_S = 0.5
 """Interval of ``NodeState`` and ``Report``, which are also the heartbeats of the two processes."""
 TOKEN_KEY = "artemis.token"
 SERVICE_CONFIG_KEY = "artemis.service_config"

@@ -19,7 +19,7 @@ from artemis.api.protocols.common.watchers import Listener
 from artemis.api.protocols.xds.access import StreamGrants
 from artemis.api.protocols.xds.alternatives import find_alternative
 from artemis.api.protocols.xds.messages import (
-    TICK_SECONDS,
+    TICK_S,
     Alternative,
     Closed,
     FromNode,
@@ -44,11 +44,11 @@ from artemis.consensus.tls.certificates import Certificates
 logger = logging.getLogger(__name__)
 
 BATCH_SIZE = 100
-BATCH_PAUSE_SECONDS = 0.01
+BATCH_PAUSE_S = 0.01
 """The pause after each batch of messages caps a flood of new streams or names at 10,000 a second."""
-PROBE_SECONDS = 3.0
+PROBE_S = 3.0
 """Interval at which a node that may be out of date asks whether the other members are ready."""
-LIST_SECONDS = 3.0
+LIST_S = 3.0
 
 _decoder = msgspec.msgpack.Decoder[ToNode](ToNode)
 
@@ -93,7 +93,7 @@ class XdsProcess:
         request_id = next(self._list_ids)
         try:
             # One at a time, so that requests cannot pile up in the xDS process.
-            async with asyncio.timeout(LIST_SECONDS), self._list_lock:
+            async with asyncio.timeout(LIST_S), self._list_lock:
                 if self._send is None or not self.report.is_listening:
                     return 0, []
                 self._lists[request_id] = asyncio.get_running_loop().create_future()
@@ -177,7 +177,7 @@ class XdsProcess:
                             waiter.set_result(message)
                     case Report():
                         self._on_report(message)
-            await asyncio.sleep(BATCH_PAUSE_SECONDS)
+            await asyncio.sleep(BATCH_PAUSE_S)
 
     def _on_report(self, report: Report) -> None:
         if report.is_listening:
@@ -198,13 +198,13 @@ class XdsProcess:
             layer = self._deps.layer
             is_ready = status.ready and not layer.feed.draining
             send(NodeState(is_ready, is_current(status), layer.catalog.revision, self._alternative))
-            await asyncio.sleep(TICK_SECONDS)
+            await asyncio.sleep(TICK_S)
 
     async def _probe_members(self) -> NoReturn:
         """While this node may be out of date and has streams, keep track of whether another member could serve them."""
         node = self._deps.node
         while True:
-            await asyncio.sleep(PROBE_SECONDS)
+            await asyncio.sleep(PROBE_S)
             if is_current(node.serving_status()) or not self.report.streams:
                 self._alternative = "unknown"
                 continue

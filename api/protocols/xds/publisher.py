@@ -27,17 +27,17 @@ from artemis.traffic.weights import DEFAULT_GROUP, group_name, own_weight
 
 LOCALITY_CHARACTERS_MAX = 64
 """Regions and zones are truncated to this, so that a few instances cannot make a response too large."""
-SWEEP_SECONDS = 1.0
+SWEEP_S = 1.0
 SWEEP_NAMES = 2_000
-"""The sweep checks all watched names for changes every ``SWEEP_SECONDS``, but at most this many per second on average.
+"""The sweep checks all watched names for changes every ``SWEEP_S``, but at most this many per second on average.
 It is needed because the change feed does not report a new failover policy or a region that has become stale."""
 NAME_WORK = 5
 """Publishing a name takes about as long as encoding this many instances."""
 PAUSE_FACTOR = 3
-PAUSE_SECONDS_MAX = 1.0
+PAUSE_S_MAX = 1.0
 """Upper bound of the pause after each publishing pass. The pause is ``PAUSE_FACTOR`` times the duration of the pass,
 which leaves the node most of its time."""
-LINGER_SECONDS = 600.0
+LINGER_S = 600.0
 """How long a service stays in the list of all services after its last instance, so that Envoy keeps its cluster."""
 
 
@@ -157,7 +157,7 @@ class Publisher:
 
     async def _sweep(self) -> NoReturn:
         while True:
-            await asyncio.sleep(SWEEP_SECONDS * max(1, len(self._versions) / SWEEP_NAMES))
+            await asyncio.sleep(SWEEP_S * max(1, len(self._versions) / SWEEP_NAMES))
             async for names in slices(list(self._versions), HEAVY_BATCH_SIZE):
                 for name in names:
                     if name == ALL_SERVICES or self._version_of(name) != self._versions.get(name):
@@ -177,7 +177,7 @@ class Publisher:
                     await self._send(update)
                     work += sum(part.count(b"\n") for part in update.content)
                 await slicer.spend(work)
-            await asyncio.sleep(min(PAUSE_FACTOR * (clock() - began), PAUSE_SECONDS_MAX))
+            await asyncio.sleep(min(PAUSE_FACTOR * (clock() - began), PAUSE_S_MAX))
 
     async def _update_of(self, name: str) -> Update | None:
         """Return the content of a name, or None if there is nothing to send."""
@@ -229,6 +229,6 @@ class Publisher:
             elif (service := catalog.service(service_id)) is not None:
                 instances = (record.instance for record in service.records[:HEAVY_BATCH_SIZE])
                 self._views.skipped.add(VIEW.name, "service-id", instances)
-        listed = {each: seen for each, seen in self._last_seen.items() if now - seen < LINGER_SECONDS} | present
+        listed = {each: seen for each, seen in self._last_seen.items() if now - seen < LINGER_S} | present
         self._last_seen = listed if len(listed) <= NAMES_MAX else present
         return frozenset(self._last_seen)

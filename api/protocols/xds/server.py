@@ -20,7 +20,7 @@ import uvloop
 from artemis.api.config.addresses import Address
 from artemis.api.jobs.frames import read_frame
 from artemis.api.protocols.xds.messages import (
-    TICK_SECONDS,
+    TICK_S,
     FromNode,
     ListStreams,
     NodeState,
@@ -40,10 +40,10 @@ SILENT_TICKS_MAX = 10
 """After this many ticks without a message, the node counts as stalled, and its clients are sent to other members."""
 OUTDATED_TICKS_MAX = 60
 """A node that may be out of date disconnects its clients at this interval, unless no other member can serve them."""
-MOVE_SECONDS = 2.0
+MOVE_S = 2.0
 """How long an outdated node refuses or delays connections after it has disconnected its clients, so that they move to
 another member. Clients reconnect after about a second."""
-STOP_SECONDS = 0.5
+STOP_S = 0.5
 """Time for the streams to deliver their status before their connections are closed."""
 OPTIONS = {
     "grpc.so_reuseport": 1,  # ``_serve`` binds a replacement server before it stops the old one
@@ -118,7 +118,7 @@ class XdsServer:
             for port in self._ports:
                 _require_unused(Address(port.address))
             if await self._serve(self._tls) == _OUTDATED:
-                await asyncio.sleep(MOVE_SECONDS)
+                await asyncio.sleep(MOVE_S)
                 self._outdated_ticks = 0
 
     async def _serve(self, tls: TlsSettings | None) -> str:
@@ -141,7 +141,7 @@ class XdsServer:
                 previous = servers
                 servers = [self._create(port, tls) for port in self._ports]
                 await _stop(previous)
-                await asyncio.sleep(MOVE_SECONDS)
+                await asyncio.sleep(MOVE_S)
                 self._outdated_ticks = 0
         finally:
             self._discovery.report.is_listening = False
@@ -168,7 +168,7 @@ class XdsServer:
         if self._silent_ticks < SILENT_TICKS_MAX:  # reports would pile up for a stalled node
             self._discovery.send(report)
         try:
-            await asyncio.wait_for(self._has_state.wait(), TICK_SECONDS)
+            await asyncio.wait_for(self._has_state.wait(), TICK_S)
         except TimeoutError:
             self._silent_ticks += 1
         self._has_state.clear()
@@ -198,7 +198,7 @@ def _require_unused(address: Address) -> None:
 
 
 async def _stop(servers: list[grpc.aio.Server]) -> None:
-    await asyncio.gather(*(server.stop(STOP_SECONDS) for server in servers))
+    await asyncio.gather(*(server.stop(STOP_S) for server in servers))
 
 
 async def serve(setup: XdsServerSettings) -> None:

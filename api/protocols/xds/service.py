@@ -44,18 +44,18 @@ STREAMS_MAX = 10_000
 UNREAD_BYTES_MAX = 64 * 1024 * 1024
 """Limit on the size of all responses that clients have not read yet. At the limit, streams wait, and then build their
 responses from the newest state."""
-RETRY_SECONDS = 0.1
+RETRY_S = 0.1
 REJECTION_CHARACTERS_MAX = 500
 TOKEN_HEADERS = ("authorization", "x-consul-token")
 TOKEN_BYTES_MAX = 16 * 1024
-FIRST_REQUEST_SECONDS = 5.0
+FIRST_REQUEST_S = 5.0
 """How long a stream's admission waits for its first request, which may have a token."""
 FIRST_REQUESTS_MAX = 256
 """Maximum number of streams whose first request is being read. They are not authorized yet, and each may send 1 MiB."""
-IMPLY_SECONDS = 1.0
+IMPLY_S = 1.0
 """How long after an ACK a gRPC Go client has to request endpoints, before the server subscribes it to them unasked
 (``Stream.imply_endpoints``)."""
-PROBLEM_SECONDS = 300.0
+PROBLEM_S = 300.0
 """How long a problem is reported after it last occurred. A refused gRPC client retries within 2.5 minutes, so a lasting
 problem is reported without gaps."""
 
@@ -134,7 +134,7 @@ class AggregatedDiscovery:
 
     def recent_problems(self) -> list[str]:
         now = time.monotonic()
-        return [text for at, text in self._problems.values() if now - at < PROBLEM_SECONDS]
+        return [text for at, text in self._problems.values() if now - at < PROBLEM_S]
 
     def _note_problem(self, kind: str, stream: Stream, text: str) -> None:
         self._problems[kind] = time.monotonic(), f"the xDS client {shown(stream.node_id)} at {stream.address} {text}"
@@ -177,7 +177,7 @@ class AggregatedDiscovery:
             # gRPC's xDS client cannot send a token in a header, only in its first request, so read that before
             # authorizing.
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(FIRST_REQUEST_SECONDS), self._first_requests:
+                async with asyncio.timeout(FIRST_REQUEST_S), self._first_requests:
                     first_read = asyncio.create_task(context.read())
                     await asyncio.wait([first_read])  # a timeout must not cancel the read, which would lose the request
                     headers += _identify(stream, first_read.result())
@@ -242,7 +242,7 @@ class AggregatedDiscovery:
         if (timer := self._timers.pop(stream, None)) is not None:
             timer.cancel()
         if request.response_nonce and stream.lacks_endpoints:
-            self._timers[stream] = asyncio.get_running_loop().call_later(IMPLY_SECONDS, stream.imply_endpoints)
+            self._timers[stream] = asyncio.get_running_loop().call_later(IMPLY_S, stream.imply_endpoints)
         if request.type_url not in SERVED_TYPES:
             type_name = shown(request.type_url.rpartition("/")[2])
             self._note_problem("type", stream, f"has requested {type_name}, which is not served")
@@ -264,7 +264,7 @@ class AggregatedDiscovery:
                 self._unread_limit.acquire(stream.client, min(size, self._unread_limit.client_capacity))
             except LimitReached:
                 del response  # free its memory, because thousands of streams may wait here
-                await asyncio.sleep(RETRY_SECONDS)
+                await asyncio.sleep(RETRY_S)
                 continue
             try:
                 stream.mark_sent(response)

@@ -28,8 +28,8 @@ BACKLOG_BYTES_MAX: Final = 8 * 1024 * 1024
 FILE_BYTES: Final = 100 * 1024 * 1024
 ROTATED_FILES: Final = 9
 STDOUT: Final = "-"
-RETRY_SECONDS: Final = 0.2
-CLOSE_SECONDS: Final = 2.0
+RETRY_S: Final = 0.2
+CLOSE_S: Final = 2.0
 _REOPEN: Final = b""
 
 
@@ -117,10 +117,10 @@ class AuditLog:
             self._queue.put(_REOPEN)
 
     def close(self) -> None:
-        """Flush the backlog, but wait at most ``CLOSE_SECONDS`` for a disk that hangs."""
+        """Flush the backlog, but wait at most ``CLOSE_S`` for a disk that hangs."""
         self._closing.set()
         self._queue.put(None)
-        self._thread.join(CLOSE_SECONDS)
+        self._thread.join(CLOSE_S)
         if self._backlog_bytes:
             logger.error("%d bytes of the audit log were not written before shutdown", self._backlog_bytes)
 
@@ -141,7 +141,7 @@ class AuditLog:
             if self._closing.is_set():
                 logger.error("this line could not be written to the audit log: %s", line.decode().rstrip())
                 return
-            self._closing.wait(RETRY_SECONDS)
+            self._closing.wait(RETRY_S)
 
     def _try_append(self, line: bytes) -> bool:
         try:

@@ -333,7 +333,7 @@ class Authorizer:
         """
         if principal is None or self.mode != "enforce":
             return True
-        grants = self._node.registry.auth.key_grants
+        grants = self._node.registry.access.key_grants
         for policy in principal.policies:
             if name.startswith(policy.prefixes("write-keys")):
                 return True

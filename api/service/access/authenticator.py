@@ -50,7 +50,7 @@ DAY_MS: Final = 86_400_000
 ADDRESS_CACHE_SIZE: Final = 4096
 TOKENS_OF_JWT_MAX: Final = 100
 """Most tokens that one JWT may match. Limited because each item of a request is checked against every token."""
-USES_SECONDS = 60.0
+USES_S = 60.0
 """How long a node collects the ids of used tokens before it records their use in the Raft log."""
 KEYS_WAIT_S: Final = 1.0
 """The longest that a request waits for the keys of its issuer."""
@@ -110,8 +110,8 @@ class Authenticator:
         """A number that grows whenever the tokens, the issuers or the settings change."""
         registry = self._node.registry
         # Both tables are immutable, so every change replaces them.
-        if registry.auth.tokens is not self._tokens:
-            self._index_tokens(registry.auth.tokens)
+        if registry.access.tokens is not self._tokens:
+            self._index_tokens(registry.access.tokens)
             self._version += 1
         if registry.issuers.by_name is not self._issuers:
             self._issuers = registry.issuers.by_name
@@ -373,7 +373,7 @@ class Authenticator:
     async def _record_uses(self) -> None:
         used: tuple[str, ...] = ()
         try:
-            await asyncio.sleep(USES_SECONDS)
+            await asyncio.sleep(USES_S)
             used = tuple(sorted(self.used))
             await self._node.propose(
                 UseTokens(used, self._now_ms()), timeout_ms=1_000, extension_ms_max=JOB_EXTENSION_MS_MAX

@@ -79,8 +79,8 @@ class Comparison(NamedTuple):
 
 def foreign_protocol(record: Record) -> str | None:
     """The protocol, such as ``consul``, if the instance has protocol-specific data that no definition can express."""
-    native = record.native
-    return None if native is None or native.protocol == input_warnings.PROTOCOL else native.protocol
+    foreign = record.foreign
+    return None if foreign is None or foreign.protocol == input_warnings.PROTOCOL else foreign.protocol
 
 
 def describe_instance(instance: Instance, checks: Sequence[CheckDefinition], home_region: str) -> PermanentInstance:

@@ -148,7 +148,7 @@ class DefinitionReads:
         record = registry.find(ref.instance_key)
         assert record is not None
         instance = registry.primaries.as_registered(record)
-        stored = describe_instance(instance, registry.health.definitions_of(record), self._home_region)
+        stored = describe_instance(instance, registry.checks.definitions_of(record), self._home_region)
         for position, check in enumerate(definition.checks):
             url = stored.checks[position].url
             if isinstance(check.url, Secret) and isinstance(url, str) and "?" not in url:
@@ -177,7 +177,7 @@ class DefinitionReads:
     async def _of_services(
         self, registry: Registry, kind: Kind, prefix: str, scope: ServiceScope | None, after: ObjectRef
     ) -> AsyncGenerator[Row, None]:
-        routing = registry.management.routing
+        routing = registry.traffic.routing
         service_ids = _service_ids(registry, kind)
         slicer = Slicer()
         for service_id in sorted(filter(after.service_id.__le__, service_ids)):
@@ -211,7 +211,7 @@ class DefinitionReads:
             return None
         if protocol := foreign_protocol(record):
             return f"it was registered through the API of {protocol}"
-        instance, checks = registry.primaries.as_registered(record), registry.health.definitions_of(record)
+        instance, checks = registry.primaries.as_registered(record), registry.checks.definitions_of(record)
         return without_secrets(describe_instance(instance, checks, self._home_region), stored_secrets(ref, registry))
 
 
@@ -252,7 +252,7 @@ def _service_ids(registry: Registry, kind: Kind) -> Sequence[str]:
     if kind == "instance":
         return registry.service_ids()
     if kind == "rule":
-        return list(registry.management.routing.rules.services)
+        return list(registry.traffic.routing.rules.services)
     if kind == "primary":
         return list(registry.primaries.elections)
     return list(registry.failover.policies)

@@ -227,7 +227,7 @@ class ObjectPlanner:
         registry, validator = self._registry, self._services.validator
         record = registry.find(ref.instance_key)
         stored = None if record is None else registry.primaries.as_registered(record)
-        stored_checks = registry.health.definitions_of(record)
+        stored_checks = registry.checks.definitions_of(record)
         instance = definition.to_instance()
         if definition.region_id is None:
             instance = instance.replace(region_id=self._home_region if stored is None else stored.region_id)
@@ -266,7 +266,7 @@ class ObjectPlanner:
         return Comparison(RegisterChecked((checked,)), fields, warnings, filled.credentials)
 
     async def _rule(self, rule: Rule, ref: ObjectRef) -> Comparison:
-        management = self._registry.management
+        management = self._registry.traffic
         stored = management.routing.rules.get(ScopedName(ref.service_id, ref.name))
         stored = None if stored is None or stored.deleted else stored
         planner = await self._rule_planner(ref, stored)
@@ -312,7 +312,7 @@ class ObjectPlanner:
         return Comparison(step, fields, warnings)
 
     async def _rule_planner(self, ref: ObjectRef, stored: RouteRule | None) -> Planner:
-        rollbacks = Rollbacks(self._registry.management, ref.service_id)
+        rollbacks = Rollbacks(self._registry.traffic, ref.service_id)
         planner = Planner(ref.service_id, self._home_region, ref.name, stored, rollbacks)
         planner.registered = await self._count_groups(ref.service_id)
         return planner

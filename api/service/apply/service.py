@@ -228,7 +228,7 @@ class _Plan:
     def _conditions(self, ref: ObjectRef) -> list[Precondition]:
         conditions: list[Precondition] = [ObjectIs(ref, version_of(ref, self._registry))]
         if ref.kind == "rule":  # its edits also depend on the groups of the service
-            conditions.append(RoutesAre(ref.service_id, self._registry.management.routing.checksum_of(ref.service_id)))
+            conditions.append(RoutesAre(ref.service_id, self._registry.traffic.routing.checksum_of(ref.service_id)))
         elif ref.kind == "token":  # its version leaves out the secret
             conditions.append(unchanged(ref.name, self._registry.tokens.get(ref.name)))
         return conditions
@@ -379,7 +379,7 @@ class _Plan:
             work += len(each.conditions) + 1 + (0 if each.step is None else each.step.work())
             size += len(msgspec.msgpack.encode((each.entry(), each.conditions, each.step)))
             if isinstance(each.step, Manage):
-                written += written_bytes(each.step, self._registry.management)
+                written += written_bytes(each.step, self._registry.traffic)
             if each.ref.kind == "token" and each.step is not None:
                 work += (len(self._tokens) + count) // _TOKENS_PER_WORK
             if count and (work > WORK_MAX or size > TRANSACTION_BYTES_MAX or written > WRITTEN_BYTES_MAX):

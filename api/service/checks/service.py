@@ -13,7 +13,7 @@ from artemis.api.service.checks.ranking import active_probers
 from artemis.api.service.checks.results import ProbeResult
 from artemis.api.service.context import CallContext
 from artemis.api.service.discovery.consistency import ReadConsistency, ReadOptions
-from artemis.api.service.pacing import patience_s
+from artemis.api.service.pacing import max_delay_s
 from artemis.api.service.registration.batching import Batcher
 from artemis.api.service.registration.missed import MissedRenewals
 from artemis.api.service.registration.service import not_registered
@@ -94,8 +94,8 @@ class CheckService:
             position = 0
         else:
             left = call.deadline.remaining(self._node)
-            patience = patience_s(call.idle_s, left.timeout_ms, self._unchanged_for_ms(record, result))
-            outcome, position = await self._reports.commit([result], left, patience)
+            max_delay = max_delay_s(call.idle_s, left.timeout_ms, self._unchanged_for_ms(record, result))
+            outcome, position = await self._reports.commit([result], left, max_delay)
         if position in outcome.skipped:
             raise self._no_ttl_check(key, name)
         return outcome.revision
@@ -105,7 +105,7 @@ class CheckService:
         registry = self._node.registry
         assert record.health is not None  # the caller has found a TTL check
         due_ms = [
-            registry.health.timers.due_ms.get(status.id, 0) if status.verdict == result.verdict else 0
+            registry.checks.timers.due_ms.get(status.id, 0) if status.verdict == result.verdict else 0
             for status in record.health.checks
             if status.type == "ttl" and result.name in (None, status.name)
         ]
@@ -126,11 +126,11 @@ class CheckService:
     async def run(self, records: Sequence[Record], probe: Probe) -> list[tuple[CheckView, ProbeResult]]:
         """Probe the checks of stored records once from this node. Changes nothing. TTL checks are left out."""
         registry = self._node.registry
-        probers = registry.health.probers(registry.clock_ms)
+        probers = registry.checks.probers(registry.clock_ms)
         views = [
             view_of(check, record.instance, probers)
             for record in records
-            for check in registry.health.checks_of(record)
+            for check in registry.checks.checks_of(record)
             if check.definition.is_probed
         ]
         targets = [resolve_target(view.check.definition, view.instance) for view in views]

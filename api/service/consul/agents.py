@@ -101,7 +101,9 @@ class AgentService:
     def records_of(self, host: Host, scope: ServiceScope | None) -> list[Record]:
         """The services that a host has registered, the least recently registered first."""
         registry = self._node.registry
-        keys = [key for key in registry.nodes.index.find(("agent", host.address)) if may_read(scope, key.service_id)]
+        keys = [
+            key for key in registry.consul_nodes.index.find(("agent", host.address)) if may_read(scope, key.service_id)
+        ]
         records = filter(None, map(registry.find, keys))
         if host.claimed_client:
             records = filter(lambda record: host.may_own(record.instance.ip), records)
@@ -298,7 +300,7 @@ class AgentService:
             case [ReportTtl((result,))]:
                 return [Renewal(result.key, lease=False, checks=True, check_name=result.name)]
             case [ReportChecks(reports)]:
-                checks = [self._node.registry.health.table.by_id[each.check_id] for each in reports]
+                checks = [self._node.registry.checks.table.by_id[each.check_id] for each in reports]
                 return [Renewal(each.key, lease=False, checks=True, check_name=each.status.name) for each in checks]
             case [Renew(keys=(key,))]:
                 return [Renewal(key)]
@@ -364,7 +366,7 @@ class AgentService:
             draft.steps.append(Register((changed,)))
 
     def _ttl_check(self, entry: Entry, check_id: str) -> RunningCheck | None:
-        for check in self._node.registry.health.checks_of(entry.record):
+        for check in self._node.registry.checks.checks_of(entry.record):
             if canonical(check.definition.name) == canonical(check_id) and not check.definition.is_probed:
                 return check
         return None

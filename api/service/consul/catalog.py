@@ -126,7 +126,9 @@ class CatalogService:
         after = reduce(edited, draft.node_steps(step), entry)
         is_changed = after != entry and not (after.is_empty and entry.is_empty)
         # Write even an unchanged description along with a service: a concurrent write may change it before the commit.
-        is_declared = entry.name in self._node.registry.nodes.hosts.address_by_name  # then ``as_declared`` guards it
+        is_declared = (
+            entry.name in self._node.registry.consul_nodes.hosts.address_by_name
+        )  # then ``as_declared`` guards it
         if is_changed or (describes and content.service is not None and not scope and not is_declared):
             self._hosts.drop_mirrors(draft, name, [*step.dropped, *(check.id for check in checks)])
             draft.edit_node(step)
@@ -138,7 +140,7 @@ class CatalogService:
         if not (entry := draft.node(name)).is_empty:
             return entry.listed
         registry = self._node.registry
-        record = next(map(registry.find, registry.nodes.index.find(("node", name))), None)
+        record = next(map(registry.find, registry.consul_nodes.index.find(("node", name))), None)
         found = None if record is None else draft.entry(record)
         return None if found is None else found.registration.node
 
@@ -214,7 +216,7 @@ class CatalogService:
         """
         entry = draft.node(node)
         draft.conditions[NodeIs(node, entry.revision)] = None
-        is_declared = entry.name in self._node.registry.nodes.hosts.address_by_name
+        is_declared = entry.name in self._node.registry.consul_nodes.hosts.address_by_name
         if not is_declared and entry.maintenance is None:
             return None
         return (

@@ -80,9 +80,9 @@ class CatalogResult(NamedTuple):
             return self
         service = self.subject if isinstance(self.subject, Service) else self.service
         if service is None:
-            stored = [each.revision for each in [registry.nodes.get(self.node)] if each is not None]
+            stored = [each.revision for each in [registry.consul_nodes.get(self.node)] if each is not None]
         else:
-            keys = registry.nodes.index.find(("service", service.id), ("node", self.node))
+            keys = registry.consul_nodes.index.find(("service", service.id), ("node", self.node))
             stored = [record.revision for record in filter(None, map(registry.find, keys))]
         return self._replace(revision=min([*stored, revision or registry.revision]))
 

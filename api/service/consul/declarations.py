@@ -63,7 +63,7 @@ class HostDeclarations:
 
     def get(self, name: str) -> DeclaredHost | None:
         """The declaration of a node, if it has one."""
-        nodes = self._node.registry.nodes
+        nodes = self._node.registry.consul_nodes
         address, entry = nodes.hosts.address_by_name.get(canonical(name)), nodes.get(name)
         if address is None or entry is None:
             return None
@@ -74,7 +74,7 @@ class HostDeclarations:
 
     def page(self, after: str, limit: int) -> tuple[list[DeclaredHost], str | None]:
         """Up to ``limit`` declarations whose canonical name follows ``after``, and the cursor of the next page."""
-        nodes = self._node.registry.nodes
+        nodes = self._node.registry.consul_nodes
         page: list[DeclaredHost] = []
         size = 0
         for name in nodes.hosts.names.with_prefix("", after, limit + 1):
@@ -109,7 +109,7 @@ class HostDeclarations:
             left_address = None if described_address(entry) == host else described_address(entry)
             call.describe = lambda: {"consul_node": name[:RESOURCE_CHARACTERS_MAX], "host_address": host}
             self._require_free(draft, name, host)
-            former_address = self._node.registry.nodes.hosts.address_by_name.get(entry.name)
+            former_address = self._node.registry.consul_nodes.hosts.address_by_name.get(entry.name)
             draft.conditions[NodeIs(name, entry.revision)] = None
             draft.conditions[HostIs(host, entry.name if former_address == host else None)] = None
 
@@ -129,7 +129,7 @@ class HostDeclarations:
         call.describe = lambda: {"consul_node": name[:RESOURCE_CHARACTERS_MAX]}
 
         async def plan(draft: Draft) -> None:
-            address = self._node.registry.nodes.hosts.address_by_name.get(canonical(name))
+            address = self._node.registry.consul_nodes.hosts.address_by_name.get(canonical(name))
             if address is None:
                 raise NotFound(f"the node {shown(name)} is not a declared host; see artemis host list")
             node = self._hosts.current(address, draft)

@@ -211,7 +211,7 @@ class Draft(Reading):
         registry = self._node.registry
         self.authorize(record.service_id)
         self._services.validator.require_writable(record.service_id, record.instance_id)
-        stored = registry.health.definitions_of(record)
+        stored = registry.checks.definitions_of(record)
         removed = {canonical(each.id) for each in entry.registration.checks}
         removed -= {canonical(each.id) for each in registration.checks}
         definitions = tuple([each for each in stored if canonical(each.name) not in removed])
@@ -225,15 +225,15 @@ class Draft(Reading):
             if former is not None:
                 edited = [new if each is former else each for each in stored]
             definitions = self._services.validator.checks.validated(edited, record.instance, clamp_ttl=True)
-        native = registration.encode()
+        foreign = registration.encode()
         if request is not None and definitions == stored and record.failing:
             # An identical check is added to a failing service. Register the service again, because ``SetChecks`` would
             # not restart the check's ``remove_after_ms`` timer.
             instance = registry.primaries.as_registered(record)
-            item = CheckedRegistration(instance, record.ttl_ms, definitions, native, keep_listed=False)
+            item = CheckedRegistration(instance, record.ttl_ms, definitions, foreign, keep_listed=False)
             self._register(item, record)
         else:
-            self.steps.append(SetChecks(record.key, record.revision, definitions, native, keep_listed=False))
+            self.steps.append(SetChecks(record.key, record.revision, definitions, foreign, keep_listed=False))
         self._begin_warnings(record.key, planned)
 
     def remove(self, record: Record) -> None:
@@ -278,14 +278,14 @@ class Draft(Reading):
     def _is_repeat(self, item: CheckedRegistration, stored: Record) -> bool:
         registry = self._node.registry
         # The pending removal of a node would take the instance with it, unless that gets a new lease id.
-        if registry.log_format < RenewService.since_format or registry.nodes.sweep.will_remove(stored):
+        if registry.log_format < RenewService.since_format or registry.consul_nodes.sweep.will_remove(stored):
             return False
         # Decoded, because the order of the entries in ``Meta`` has no meaning.
-        if not stored.permanent or decode(item.native) != decode(stored.native):
+        if not stored.permanent or decode(item.foreign) != decode(stored.foreign):
             return False
         # ``initial`` only carries the present status over.
         checks = [replace(each, initial="passing") for each in item.checks]
-        stored_checks = [replace(each, initial="passing") for each in registry.health.definitions_of(stored)]
+        stored_checks = [replace(each, initial="passing") for each in registry.checks.definitions_of(stored)]
         return checks == stored_checks and item.instance == registry.primaries.as_registered(stored)
 
     def _place(self, registration: Registration, plain: str, name: str) -> tuple[InstanceKey, Instance]:
@@ -300,7 +300,7 @@ class Draft(Reading):
         scoped = f"{plain}@{registration.node.name}"
         # If ``ID@NODE`` is pulled out, keep that id even if the plain id is free, so that the pull-out still applies.
         # The same holds for the other names that declarations have given to the node of this host.
-        declared = self._node.registry.nodes.hosts.ever_declared(registration.agent or "")
+        declared = self._node.registry.consul_nodes.hosts.ever_declared(registration.agent or "")
         former_ids = [f"{plain}@{node}" for node in (*declared, registration.agent)] if declared else []
         if self.has_pull_out(locate(name, scoped)[0]):
             candidates = [scoped]
@@ -315,7 +315,7 @@ class Draft(Reading):
             if holder is None:
                 self.record(key)
                 return key, instance
-            if decode(holder.native) is None and holder.instance.ip == instance.ip:
+            if decode(holder.foreign) is None and holder.instance.ip == instance.ip:
                 # Same id and IP address: the application has switched to the Consul API, so replace its instance.
                 self.record(key)
                 return key, instance.replace(region_id=holder.instance.region_id)
@@ -346,7 +346,7 @@ class Draft(Reading):
         principal = self.call.principal
         spec = InstanceSpec(**asdict(instance), permanent=True)
         _raise_failure(validator.check(spec, POLICY, principal))
-        extras = Extras(checks=definitions, native=registration.encode(), keep_listed=False)
+        extras = Extras(checks=definitions, foreign=registration.encode(), keep_listed=False)
         item = validator.checked_registration(spec, POLICY, principal, extras)
         if isinstance(item, ItemFailure):
             raise _error_of(item)
@@ -381,7 +381,7 @@ class Draft(Reading):
 
     def has_pull_out(self, key: InstanceKey, operation: str | None = None) -> bool:
         """Whether the instance has the pull-out named ``operation``, or any pull-out if that is None."""
-        found = self._node.registry.management.operations.get(instance_target(key))
+        found = self._node.registry.traffic.operations.get(instance_target(key))
         return found is not None and any(operation in (None, each.name) for each in found.operations)
 
     def set_pull_out(self, key: InstanceKey, operation: str, reason: str | None) -> bool:
@@ -407,7 +407,7 @@ class Draft(Reading):
 
     def as_declared(self, node: CatalogNode) -> CatalogNode:
         """``node`` as a catalog write may store it: the metadata of a declared host changes only by declaration."""
-        hosts, entry = self._node.registry.nodes.hosts, self.node(node.name)
+        hosts, entry = self._node.registry.consul_nodes.hosts, self.node(node.name)
         if entry.name not in hosts.address_by_name or entry.unlimited_description is None:
             # Fail if the node is declared before the commit. The state machine refuses that for any other address.
             address = canonical_address(node.address)

@@ -53,7 +53,7 @@ class HostNodes:
 
     def declared(self, address: str) -> CatalogNode | None:
         """The node that an operator has declared to be this host."""
-        nodes = self._node.registry.nodes
+        nodes = self._node.registry.consul_nodes
         name = nodes.hosts.name_by_address.get(address)
         entry = None if name is None else nodes.get(name)
         return None if entry is None else CatalogNode(entry.listed.name, address, is_agent=True)
@@ -68,7 +68,7 @@ class HostNodes:
     def former(self, address: str) -> list[CatalogNode]:
         """The other nodes that may have registrations of the host. Empty unless it has or had a declaration."""
         registry = self._node.registry
-        names = registry.nodes.hosts.ever_declared(address)
+        names = registry.consul_nodes.hosts.ever_declared(address)
         if not names:
             return []
         members = set(map(canonical, registry.members))
@@ -90,7 +90,7 @@ class HostNodes:
         # A loopback address names no machine for anybody else.
         if ip_address(address).is_loopback:
             return None
-        nodes, node = self._node.registry.nodes, self.current(address)
+        nodes, node = self._node.registry.consul_nodes, self.current(address)
         if any(may_read(scope, key.service_id) for key in nodes.index.find(("agent", address))):
             return node
         checks = _agent_checks(nodes.get(node.name) or NodeEntry(""))
@@ -98,7 +98,7 @@ class HostNodes:
 
     def former_node_of(self, address: str, service_id: str) -> str | None:
         """The name of the node on which a service of the host has stayed, if that is not its current node."""
-        index = self._node.registry.nodes.index
+        index = self._node.registry.consul_nodes.index
         for node in self.former(address):
             if any(index.find(("service", service_id), ("agent", address), ("node", node.name))):
                 return node.name
@@ -112,7 +112,9 @@ class HostNodes:
         registry = self._node.registry
         names: list[Name] = [("service", service.id)]
         names += [("check", check.id) for check in checks]
-        holders = [registry.find(key) for name in names for key in registry.nodes.index.find(name, ("node", node.name))]
+        holders = [
+            registry.find(key) for name in names for key in registry.consul_nodes.index.find(name, ("node", node.name))
+        ]
         return any(record is not None and record.permanent for record in holders)  # a bridge's copy has a lease
 
     def find_check(self, draft: Draft, address: str, check_id: str) -> list[NodeMatch]:
@@ -162,8 +164,8 @@ class HostNodes:
             if (draft.node(each.name).maintenance is None) != (reason is None):
                 draft.edit_node(EditNode(each.name, agent=each, sets_maintenance=True, maintenance=reason))
         # Log format 6 stored node maintenance as one pull-out per service. End those that its migration has left.
-        if reason is None and registry.management.operations:
-            index = registry.nodes.index
+        if reason is None and registry.traffic.operations:
+            index = registry.consul_nodes.index
             keys = list(dict.fromkeys([*index.find(("node", node.name)), *index.find(("agent", address))]))
             changed = 0
             async for some in slices(keys, MEDIUM_BATCH_SIZE):
@@ -209,7 +211,9 @@ class HostNodes:
         registry = self._node.registry
         if registry.sessions.depend_on_node_checks(canonical(node.name)):
             return True
-        if any(key != leaving for key in registry.nodes.index.find(("agent", node.address), ("node", node.name))):
+        if any(
+            key != leaving for key in registry.consul_nodes.index.find(("agent", node.address), ("node", node.name))
+        ):
             return True
         # The default node also has the instances of other protocols at the host's address.
         return self._is_default(node) and any(each.key != leaving for each in await instances_on(registry, node.name))

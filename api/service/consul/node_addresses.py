@@ -36,7 +36,7 @@ class NodeAddresses:
         members = []
         # Without a quorum no member counts as up, but this one still serves stale reads.
         for node_id in sorted((up or {status.node_id}) & registry.members.keys()):
-            entry = registry.nodes.get(node_id)
+            entry = registry.consul_nodes.get(node_id)
             if entry is None or not entry.hides(MEMBERS_SERVICE):
                 members.append(registry.members[node_id])
         return members
@@ -46,7 +46,7 @@ class NodeAddresses:
         registry, ending = self._node.registry, f".{labels}"
         if any(canonical(node_id).endswith(ending) for node_id in registry.members):
             return True
-        async for entries in slices(registry.nodes.frozen()):
+        async for entries in slices(registry.consul_nodes.frozen()):
             if any(entry.name.endswith(ending) for entry in entries):
                 return True
         return False
@@ -56,11 +56,11 @@ class NodeAddresses:
         registry = self._node.registry
         for member in registry.members.values():
             if canonical(member.node_id) == name:
-                return replace(member_node(member), meta=dict(registry.nodes.member_meta.get(name, ())))
+                return replace(member_node(member), meta=dict(registry.consul_nodes.member_meta.get(name, ())))
 
         # The writer of an instance, or of a description from log format 6, is not stored.
         trusts_any_writer = not self._is_enforced()
-        if (entry := registry.nodes.get(name)) is not None:
+        if (entry := registry.consul_nodes.get(name)) is not None:
             for description in entry.descriptions:
                 if description.scope == () or (description.scope is None and trusts_any_writer):
                     return description.node
@@ -68,11 +68,11 @@ class NodeAddresses:
                 return entry.agent
             trusts_any_writer &= not entry.descriptions  # its services have the address of a scoped description
 
-        async for records in slices(registry.nodes.candidates(name), MEDIUM_BATCH_SIZE):
+        async for records in slices(registry.consul_nodes.candidates(name), MEDIUM_BATCH_SIZE):
             for record in records:
-                if node_name_of(record.instance) != name or registry.nodes.is_node_record(record.key):
+                if node_name_of(record.instance) != name or registry.consul_nodes.is_node_record(record.key):
                     continue
-                registration = decode(record.native) or describe(record)
+                registration = decode(record.foreign) or describe(record)
                 node = None if registration is None else registration.node
                 # No writer chooses the address of an agent, or of a node that is named after its address.
                 if node is not None and (trusts_any_writer or node.is_agent or canonical_address(node.address) == name):

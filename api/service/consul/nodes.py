@@ -40,22 +40,22 @@ class NodeReads:
 
     def get(self, name: str) -> NodeEntry | None:
         """The node with this name, ignoring case."""
-        return self._node.registry.nodes.get(name)
+        return self._node.registry.consul_nodes.get(name)
 
     def effective(self, name: str) -> NodeEntry | None:
         """As ``get``, with the checks and the maintenance mode that the node inherits from a declared host."""
-        return self._node.registry.nodes.effective(name)
+        return self._node.registry.consul_nodes.effective(name)
 
     def member_meta(self, name: str) -> dict[str, str]:
         """The metadata that the member with this name has in its settings."""
-        return dict(self._node.registry.nodes.member_meta.get(canonical(name), ()))
+        return dict(self._node.registry.consul_nodes.member_meta.get(canonical(name), ()))
 
     def is_declared(self, name: str) -> bool:
         """Whether an operator has declared that the node with this canonical name is a host."""
-        return name in self._node.registry.nodes.hosts.address_by_name
+        return name in self._node.registry.consul_nodes.hosts.address_by_name
 
     def all(self) -> list[NodeEntry]:
-        return self._node.registry.nodes.frozen()
+        return self._node.registry.consul_nodes.frozen()
 
     def revision(self, topic: NodeTopic) -> int:
         """The revision of the last change that belongs to a topic."""

@@ -7,7 +7,7 @@ from uuid import NAMESPACE_DNS, uuid5
 from artemis.api.common.instance_states import State
 from artemis.api.service.discovery.routing import EMPTY_TABLE
 from artemis.consul.registrations import CHECK_PREFIX, CatalogNode, Check, Registration, Service, consul_id
-from artemis.model import Record, is_available
+from artemis.model import Record, is_serving
 
 
 def describe(record: Record) -> Registration | None:
@@ -27,7 +27,7 @@ def describe(record: Record) -> Registration | None:
         meta={"secure": "true", **endpoint.metadata} if endpoint.scheme == "https" else endpoint.metadata,
         weights=(endpoint.weight, 1),
     )
-    status = "passing" if is_available(instance) else "critical"
+    status = "passing" if is_serving(instance) else "critical"
     output = f"status: {instance.status or State.UP}"
     lease = Check(CHECK_PREFIX + service.id, "Status" if record.permanent else "Lease", "", "ttl", status, output)
     name = instance.machine_name or endpoint.host

@@ -24,7 +24,7 @@ from artemis.catalog.machines import canonical_address
 from artemis.checks.definitions import CheckDefinition
 from artemis.consul.model import Description, Name, NameCount, NodeAddressIs, NodeCheck, NodeCheckCount, NodeEntry
 from artemis.consul.registrations import STATUS_OF, Registration, Status, decode, is_leased
-from artemis.model import InstanceKey, Record, canonical, is_available
+from artemis.model import InstanceKey, Record, canonical, is_serving
 from artemis.part import Precondition
 from artemis.registry import Registry
 
@@ -39,15 +39,15 @@ class Entry(NamedTuple):
 
     @property
     def is_leased(self) -> bool:
-        return self.record.native is None
+        return self.record.foreign is None
 
     @property
     def is_copy(self) -> bool:
         """Whether a bridge has mirrored the service from a real Consul.
 
-        Only such a copy has both a stored Consul registration (``record.native``) and a lease.
+        Only such a copy has both a stored Consul registration (``record.foreign``) and a lease.
         """
-        return self.record.native is not None and not self.record.permanent
+        return self.record.foreign is not None and not self.record.permanent
 
 
 class Reading:
@@ -61,7 +61,7 @@ class Reading:
 
     def find(self, names: Sequence[Name], within: Name, most: int = 2) -> list[Entry]:
         """Up to ``most`` services for each of ``names`` that are also indexed under ``within``, without duplicates."""
-        index = self._node.registry.nodes.index
+        index = self._node.registry.consul_nodes.index
         found = [list(islice(self._keys(name, within), most)) for name in names]
         if names and all(len(keys) < most for keys in found):  # a truncated result has no exact count to verify
             # Count unreadable services too, because the state machine ignores ``read_scope`` when it checks the count.
@@ -79,7 +79,7 @@ class Reading:
         return next(self._keys(name), None) is not None
 
     def _keys(self, *names: Name) -> Iterator[InstanceKey]:
-        keys = self._node.registry.nodes.index.find(*names)
+        keys = self._node.registry.consul_nodes.index.find(*names)
         scope = self.read_scope
         return keys if scope is None else (key for key in keys if scope.covers(key.service_id))
 
@@ -89,7 +89,7 @@ class Reading:
         Raises ``StateConflict`` if a service outside ``read_scope`` has one of the ids. That reveals that the id is in
         use, which is unavoidable because ids are unique on a node.
         """
-        index = self._node.registry.nodes.index
+        index = self._node.registry.consul_nodes.index
         if (scope := self.read_scope) is not None:
             for kind, value in names:
                 if not all(scope.covers(key.service_id) for key in index.find((kind, value), within)):
@@ -100,12 +100,12 @@ class Reading:
         """The index keys of a canonical address. The index has each IPv6 address as its service spelled it."""
         if ":" not in address:
             return [address]
-        spelled = {canonical(record.instance.ip) for record in self._node.registry.nodes.candidates(address)}
+        spelled = {canonical(record.instance.ip) for record in self._node.registry.consul_nodes.candidates(address)}
         return sorted({address, *(each for each in spelled if canonical_address(each) == address)})
 
     def has_departed(self, host: str, name: Name) -> bool:
         """Whether a host may once have had a service or check with this id."""
-        return self._node.registry.nodes.index.has_departed(host, name)
+        return self._node.registry.consul_nodes.index.has_departed(host, name)
 
     def record(self, key: InstanceKey) -> Record | None:
         """The instance with this key that was registered in this cluster, through any protocol."""
@@ -115,8 +115,8 @@ class Reading:
 
     def entry(self, record: Record) -> Entry | None:
         """The entry of a record that is stored now. None unless it is a service of the Consul API."""
-        if (registration := decode(record.native)) is not None:
-            checks = self._node.registry.health.checks_of(record)
+        if (registration := decode(record.foreign)) is not None:
+            checks = self._node.registry.checks.checks_of(record)
             definitions = {canonical(each.definition.name): each.definition for each in checks}
             statuses = {canonical(each.definition.name): STATUS_OF[each.verdict] for each in checks}
             return None if registration.service is None else Entry(record, registration, definitions, statuses)
@@ -125,7 +125,7 @@ class Reading:
         # Version 0.2.0 stored a TTL check as a lease. Present it as a check, so that the next write stores it as one.
         lease, instance = replace(registration.checks[0], status=None, output="", type=""), record.instance
         lease = replace(lease, id=check_name(lease.id))
-        status: Status = "passing" if is_available(instance) else "critical"
+        status: Status = "passing" if is_serving(instance) else "critical"
         definition = CheckDefinition(type="ttl", name=lease.id, ttl_ms=record.ttl_ms)
         name = canonical(lease.id)
         return Entry(record, replace(registration, checks=(lease,)), {name: definition}, {name: status})
@@ -135,7 +135,7 @@ class Reading:
 
         Records no precondition, because the state machine merges concurrent edits of a node.
         """
-        return self._node.registry.nodes.get(name) or NodeEntry(canonical(name))
+        return self._node.registry.consul_nodes.get(name) or NodeEntry(canonical(name))
 
     def description(self, name: str, service_name: str) -> Description | None:
         """The description of a node that applies to a service. Records its address as a precondition."""
@@ -153,7 +153,7 @@ class Reading:
 
 async def instances_on(registry: Registry, node: str, instance_id: str | None = None) -> list[Record]:
     """The instances of any protocol on a node, or only those with a canonical ``instance_id``."""
-    nodes, name = registry.nodes, canonical(node)
+    nodes, name = registry.consul_nodes, canonical(node)
     found: list[Record] = []
     async for some in slices(nodes.candidates(name), MEDIUM_BATCH_SIZE):
         for record in some:

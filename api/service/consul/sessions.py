@@ -79,14 +79,14 @@ class ConsulSessions:
         self, node: str, host: Host, check_ids: Sequence[str], scope: ServiceScope | None
     ) -> tuple[CheckTie, ...]:
         registry = self._node.registry
-        entry, is_member = registry.nodes.get(node), canonical(node) in map(canonical, registry.members)
+        entry, is_member = registry.consul_nodes.get(node), canonical(node) in map(canonical, registry.members)
         own_nodes = self._hosts.names(host.address)
         is_own = canonical(node) in own_nodes
         has_agent = (
             is_member
             or is_own
             or (entry is not None and entry.agent is not None)
-            or any(registry.nodes.index.find(("agent", node)))
+            or any(registry.consul_nodes.index.find(("agent", node)))
         )
         if not has_agent and entry is None and not await instances_on(registry, node):
             raise SessionRefused("Missing node registration")
@@ -107,7 +107,7 @@ class ConsulSessions:
 
     def _find_check(self, node: str, check_id: str, scope: ServiceScope | None) -> CheckTie | None:
         registry = self._node.registry
-        owners = [None, *registry.nodes.index.find(("check", check_id), ("node", node))]
+        owners = [None, *registry.consul_nodes.index.find(("check", check_id), ("node", node))]
         ties = (
             CheckTie(check_id, node, owner) for owner in owners if owner is None or may_read(scope, owner.service_id)
         )

@@ -15,7 +15,7 @@ from artemis.api.service.consul.draft import Draft, Write
 from artemis.api.service.consul.reading import Reading
 from artemis.api.service.consul.shared import SharedServices
 from artemis.api.service.context import CallContext, read_barrier
-from artemis.api.service.pacing import patience_s
+from artemis.api.service.pacing import max_delay_s
 from artemis.api.service.registration.batching import Batcher
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.traffic.sweeps import wait_for_sweep
@@ -26,7 +26,7 @@ from artemis.checks.table import Check
 from artemis.consul.model import CheckReport, DeclareHost, DeleteNode, EditNode, ReportChecks
 from artemis.outcomes import Reported, Transacted
 
-_node_sweep = attrgetter("nodes.sweep")
+_node_sweep = attrgetter("consul_nodes.sweep")
 
 Plan = Callable[[Draft], Awaitable[None]]
 """Reads the state through a draft, and adds the steps of a write to it."""
@@ -105,8 +105,8 @@ class RegistrationStore:
         if denial := self._services.authorizer.service_denial(call.principal, check.key.service_id):
             raise PermissionDenied(denial)
         # A report that changes the verdict is not delayed for batching.
-        due_ms = registry.health.timers.due_ms.get(check.id, 0) if check.verdict == verdict else 0
+        due_ms = registry.checks.timers.due_ms.get(check.id, 0) if check.verdict == verdict else 0
         left = call.deadline.remaining(self._node)
-        patience = patience_s(call.idle_s, left.timeout_ms, max(0, due_ms - registry.clock_ms))
-        outcome, position = await self._reports.commit([CheckReport(check.id, verdict, note)], left, patience)
+        max_delay = max_delay_s(call.idle_s, left.timeout_ms, max(0, due_ms - registry.clock_ms))
+        outcome, position = await self._reports.commit([CheckReport(check.id, verdict, note)], left, max_delay)
         return None if position in outcome.skipped else outcome.revision

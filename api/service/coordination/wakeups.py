@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple
 
 from artemis.api.load.queue import WorkQueue
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.api.service.waiters import TIMER_SECONDS, WaiterIndex
+from artemis.api.service.waiters import TIMER_S, WaiterIndex
 from artemis.common.ring import Compacted
 from artemis.registry import Registry
 
@@ -45,7 +45,7 @@ class Wait:
 
     @property
     def is_over(self) -> bool:
-        return self.remaining_s < TIMER_SECONDS
+        return self.remaining_s < TIMER_S
 
 
 class _Waiter:

@@ -16,7 +16,7 @@ from artemis.catalog.services import ServiceView, Version
 from artemis.changes import ALL_SOURCES, LOCAL, Change, Compacted, RoutesChange, Sources
 from artemis.leases.table import LeaseTerm, renewed_ms
 from artemis.model import InstanceKey, Member
-from artemis.traffic.part import Management
+from artemis.traffic.part import Traffic
 from artemis.traffic.routing import ScopedName
 from artemis.traffic.weights import CANARY
 
@@ -66,7 +66,7 @@ class CatalogReads:
     def regions_version(self) -> Hashable:
         """A value that changes whenever the regions assumed for instances without a ``region_id`` may have changed."""
         registry = self._node.registry
-        return registry.log_format, registry.management.home_regions
+        return registry.log_format, registry.traffic.home_regions
 
     @property
     def members(self) -> Mapping[str, Member]:
@@ -113,9 +113,9 @@ class CatalogReads:
         return self._node.registry.lease(lease_id)
 
     @property
-    def management(self) -> Management:
+    def management(self) -> Traffic:
         """Pull-outs, groups, rules and the operation log, which the management API lists row by row. Read only."""
-        return self._node.registry.management
+        return self._node.registry.traffic
 
     def has_canary(self, service_id: str) -> bool:
         """Whether the canary rule applies to a service. A change of one instance may then change the share of all."""
@@ -124,7 +124,7 @@ class CatalogReads:
 
     def had_canary(self, service_id: str) -> bool:
         """Whether a service (canonical id) has a canary rule, or had one recently."""
-        management = self._node.registry.management
+        management = self._node.registry.traffic
         is_stored = ScopedName(service_id, CANARY) in management.routing.rules
         return is_stored or management.retention.forgotten.has_canary_rule(service_id)
 

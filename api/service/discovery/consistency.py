@@ -117,10 +117,12 @@ class ReadConsistency:
     async def _wait_or_fall_back(self, options: ReadOptions) -> ReadResult:
         # Wait for half of the timeout, which outlasts an election and leaves time to send a stale response. The wait is
         # not extended on a slow cluster, because this caller prefers a stale result to a late one.
-        patience_ms = options.deadline.timeout_ms // 2 if self._node.serving_status().known_leader else 0
-        if patience_ms:
+        barrier_timeout_ms = options.deadline.timeout_ms // 2 if self._node.serving_status().known_leader else 0
+        if barrier_timeout_ms:
             try:
-                return await self.wait(ReadOptions("linearizable", options.min_revision, None, Deadline(patience_ms)))
+                return await self.wait(
+                    ReadOptions("linearizable", options.min_revision, None, Deadline(barrier_timeout_ms))
+                )
             except Unavailable as exc:
                 logger.debug("a read falls back to stale: %s", exc)
         self.require_revision(options.min_revision)

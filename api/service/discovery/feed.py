@@ -28,7 +28,7 @@ from artemis.api.load.limits import ResourceLimits
 from artemis.api.load.queue import Account, Client
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import chunks
-from artemis.api.service.waiters import TIMER_SECONDS, SharedTimers, WaiterIndex
+from artemis.api.service.waiters import TIMER_S, SharedTimers, WaiterIndex
 from artemis.changes import ALL_SOURCES, IMPORTED, LOCAL, Change, Compacted, Sources
 from artemis.model import Source
 from artemis.regions.ids import suffix_of
@@ -48,7 +48,7 @@ NODE_TOPICS: tuple[NodeTopic, ...] = get_args(NodeTopic)
 
 def node_revision(registry: Registry, topic: NodeTopic) -> int:
     """The revision of the last change of Consul's nodes that belongs to a topic."""
-    return max(registry.nodes.shared_revision, registry.nodes.revision if topic == "any" else 0)
+    return max(registry.consul_nodes.shared_revision, registry.consul_nodes.revision if topic == "any" else 0)
 
 
 class ChangeIndex:
@@ -91,7 +91,7 @@ class ChangeIndex:
         return found
 
 
-GRID_SECONDS = 0.25
+GRID_S = 0.25
 """Periodic messages of all sockets are due at multiples of this, so that they share wake-ups of the process."""
 RECENT_CHANGES_MAX = 32
 """Up to this many new changes, each subscriber scans them all instead of using the ``ChangeIndex``."""
@@ -439,7 +439,7 @@ class Subscription:
         self._restart_wait(loop.time())
         try:
             while (found := self._poll()) is None:
-                is_due = self._feed.draining or self._is_interrupted or self._deadline - loop.time() < TIMER_SECONDS
+                is_due = self._feed.draining or self._is_interrupted or self._deadline - loop.time() < TIMER_S
                 if wait_s is not None and is_due:
                     return ChangeBatch((), self.revision)
                 self._set_timer()
@@ -451,14 +451,14 @@ class Subscription:
 
     def _restart_wait(self, now: float) -> None:
         self._deadline = now + self._wait_s
-        if self._sink is not None and 10 * GRID_SECONDS <= self._wait_s < inf:
-            self._deadline = on_grid(self._deadline, GRID_SECONDS)
+        if self._sink is not None and 10 * GRID_S <= self._wait_s < inf:
+            self._deadline = on_grid(self._deadline, GRID_S)
         elif self.grid_s and 0 < self._wait_s < inf:
             self._deadline = on_grid(self._deadline, self.grid_s)
 
     def _set_timer(self) -> None:
         # Keep a timer that fires too early: setting a new one would make each delivery about 10% more expensive.
-        if self._timer_at > self._deadline + TIMER_SECONDS:
+        if self._timer_at > self._deadline + TIMER_S:
             feed = self._feed
             feed._bookmarks.cancel(self._timer_at, self._on_timer)
             self._timer_at = self._deadline
@@ -621,7 +621,7 @@ class Subscription:
             if found.revision < self._feed._waiters.revision:
                 return False
             self._become_idle()
-        elif self._deadline - now < TIMER_SECONDS:
+        elif self._deadline - now < TIMER_S:
             return False
         self._set_timer()
         return True
@@ -629,7 +629,7 @@ class Subscription:
     def _on_timer(self) -> None:
         self._timer_at = inf
         now = self._feed._waiters.loop.time()
-        if self._deadline - now < TIMER_SECONDS:
+        if self._deadline - now < TIMER_S:
             # Send only a bookmark, even if changes are queued for delivery. It is cheaper, and keeps the subscriber
             # connected.
             if self._sink is None or not self._sink(ChangeBatch((), self.revision)):

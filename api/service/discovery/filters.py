@@ -22,10 +22,10 @@ from artemis.model import Instance, Record, key_of
 logger = logging.getLogger(__name__)
 
 GROUP = "artemis.discovery_filters"
-SECONDS_MAX = 0.2
+TIMEOUT_S = 0.2
 """Timeout of one filter for one service. Lookups wait for it."""
-BACKOFF_SECONDS_MIN = 1.0
-BACKOFF_SECONDS_MAX = 60.0
+BACKOFF_S_MIN = 1.0
+BACKOFF_S_MAX = 60.0
 THREADS_PER_FILTER = 8
 
 Filter = Callable[[str, tuple[Instance, ...]], Iterable[Instance]]
@@ -74,7 +74,7 @@ class _FilterRunner:
         # A thread cannot be interrupted. With a pool of its own, a filter that hangs cannot starve other work.
         self._threads = ThreadPoolExecutor(THREADS_PER_FILTER, "filter")
         self._retry_at = -inf
-        self._backoff = ExponentialBackoff(BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX)
+        self._backoff = ExponentialBackoff(BACKOFF_S_MIN, BACKOFF_S_MAX)
         self.suspensions = 0
 
     @property
@@ -83,7 +83,7 @@ class _FilterRunner:
 
     async def apply(self, service_id: str, records: tuple[Record, ...]) -> tuple[Record, ...]:
         call = asyncio.get_running_loop().run_in_executor(self._threads, self._visible_keys, service_id, records)
-        await asyncio.wait([call], timeout=SECONDS_MAX)
+        await asyncio.wait([call], timeout=TIMEOUT_S)
         if call.cancel():
             self._suspend(service_id)
         elif (error := call.exception()) is not None:
@@ -99,13 +99,13 @@ class _FilterRunner:
             return  # concurrent lookups time out together, and count as one failure
         now = monotonic()
         # Reset by time and not by a successful call: a filter may be slow for only one of the services.
-        if now - self._retry_at > BACKOFF_SECONDS_MAX:
+        if now - self._retry_at > BACKOFF_S_MAX:
             self._backoff.reset()
         delay_s = self._backoff.next_delay_s()
         self._retry_at = now + delay_s
         self.suspensions += 1
         text = "the discovery filter %s took more than %g s for %s; it is skipped for %g s"
-        logger.error(text, self._name, SECONDS_MAX, service_id, delay_s)
+        logger.error(text, self._name, TIMEOUT_S, service_id, delay_s)
 
     def _visible_keys(self, service_id: str, records: tuple[Record, ...]) -> set[object]:
         instances = tuple(_read_only(record.instance) for record in records)

@@ -34,7 +34,7 @@ class Requirement(Enum):
             return True
         address = endpoint_of(instance)
         if address is None:
-            return self is Requirement.CONSUL_ADDRESS and record.source == "own" and decode(record.native) is not None
+            return self is Requirement.CONSUL_ADDRESS and record.source == "own" and decode(record.foreign) is not None
         _, is_name, port, _ = address
         return self.skip_reason(port, is_name=is_name) is None
 

@@ -28,7 +28,7 @@ from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.discovery.omissions import Requirement
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 from artemis.catalog.services import ServiceView
-from artemis.model import Instance, Record, canonical, is_available
+from artemis.model import Instance, Record, canonical, is_serving
 from artemis.traffic.weights import CANARY, WEIGHT_MAX, Pools, Rule, TrafficSplit, integer_weights, own_weight
 
 NO_RULE = "none"
@@ -113,7 +113,7 @@ class RoutingTable:
             return State.PULLED_OUT
         if health is not None and health.failing:
             return State.STARTING if health.verdict == "starting" else State.FAILING
-        if not is_available(instance):
+        if not is_serving(instance):
             return State.DOWN
         if record.lease_id in service.held:
             return State.HELD
@@ -235,7 +235,7 @@ def warns(record: Record) -> bool:
     """Whether a check of an instance warns: one that members run, or one that was written to Consul's catalog."""
     if record.health is not None and record.health.verdict == "warning":
         return True
-    if record.native is None or b"warning" not in record.native.data:  # saves decoding nearly all registrations
+    if record.foreign is None or b"warning" not in record.foreign.data:  # saves decoding nearly all registrations
         return False
-    registration = decode(record.native)
+    registration = decode(record.foreign)
     return registration is not None and any(check.status == "warning" for check in registration.checks)

@@ -74,7 +74,7 @@ class DiscoveryService:
         def is_in_region(instance: Instance) -> bool:
             if region_id := canonical(instance.region_id):
                 return region_id in region_ids
-            return not region_ids.isdisjoint(self._node.registry.management.regions_of(instance))
+            return not region_ids.isdisjoint(self._node.registry.traffic.regions_of(instance))
 
         def matches(instance: Instance) -> bool:
             return (

@@ -19,7 +19,7 @@ from artemis.api.common.foreign.eureka import (
     PROTOCOL,
     EurekaFields,
     Status,
-    native_fields,
+    foreign_fields,
     status_of,
     stored_fields,
     with_common_fields,
@@ -39,7 +39,7 @@ from artemis.catalog.commands import InstanceIs, Renew, Unregister
 from artemis.checks.commands import RegisterChecked
 from artemis.errors import ArtemisError
 from artemis.leases.evidence import Renewal
-from artemis.model import Instance, InstanceKey, NativeRegistration, Record, canonical
+from artemis.model import ForeignRegistration, Instance, InstanceKey, Record, canonical
 from artemis.outcomes import FullShare, Transacted
 from artemis.part import Command
 from artemis.traffic.edits import Begin, End, Manage
@@ -106,9 +106,9 @@ class EurekaService:
             status = _status_on_registration(dated.reported_status, override, former)
             merged = replace(dated, override=override, service_up_timestamp=self._up_since(stored, status))
             region_id = self._registration.region_id if record is None else record.instance.region_id
-            instance, native = self._storable(sent.replace(region_id=region_id, status=canonical(status)), merged)
+            instance, foreign = self._storable(sent.replace(region_id=region_id, status=canonical(status)), merged)
             ttl_ms = merged.lease_info.duration_in_secs * 1000
-            return [self._registration.registration_step(call, instance, ttl_ms, POLICY, native)]
+            return [self._registration.registration_step(call, instance, ttl_ms, POLICY, foreign)]
 
         subject = Subject(sent.service_id, sent.instance_id, expected_revision)
         missed = self._registration.missed
@@ -196,7 +196,7 @@ class EurekaService:
             instance = sent.replace(metadata={**(sent.metadata or {}), **added})
             fields = stored_fields(record)
             if fields is None:
-                return [self._registration.update_step(call, record, instance, record.native)]
+                return [self._registration.update_step(call, record, instance, record.foreign)]
             return [self._register_again(call, record, fields, instance)]
 
         return await self._write(call, subject, ("metadata", added), plan)
@@ -281,12 +281,12 @@ class EurekaService:
         The state machine lets a new status pass a full share, but it cannot see one that only Eureka's own fields have.
         Those fields are short and fixed in number, so repeating such writes adds no further bytes.
         """
-        registry, stored = self._node.registry, native_fields(record)
+        registry, stored = self._node.registry, foreign_fields(record)
         if registry.accounts is None or stored is None:
             return False
         match transaction.steps:
             case (RegisterChecked(items=(item,)),) if item.instance == self._as_sent(record):
-                fields = native_fields(replace(record, native=item.native))
+                fields = foreign_fields(replace(record, foreign=item.foreign))
                 if fields is None or _without_status(fields) != _without_status(stored):
                     return False
                 # The quotas of the cluster still apply. They are checked before the shares.
@@ -319,16 +319,16 @@ class EurekaService:
         return self._update(call, record, instance, fields)
 
     def _update(self, call: CallContext, record: Record, instance: Instance, fields: EurekaFields) -> Command:
-        instance, native = self._storable(instance, fields, replaces_entry=record.native is None)
+        instance, foreign = self._storable(instance, fields, replaces_entry=record.foreign is None)
         if instance.zone_id != record.instance.zone_id:
             failure = self._validator.check(InstanceSpec(**asdict(instance)), POLICY, call.principal)
             if failure is not None:
                 raise PermissionDenied(failure.message)
-        return self._registration.update_step(call, record, instance, native)
+        return self._registration.update_step(call, record, instance, foreign)
 
     def _storable(
         self, instance: Instance, fields: EurekaFields, *, replaces_entry: bool = False
-    ) -> tuple[Instance, NativeRegistration]:
+    ) -> tuple[Instance, ForeignRegistration]:
         """The instance and the Eureka-specific data to store.
 
         ``replaces_entry``: ``fields`` came from the legacy metadata entry ``EUREKA_FIELDS``, which is then dropped.
@@ -336,13 +336,13 @@ class EurekaService:
         metadata = dict(instance.metadata or {})
         if replaces_entry:
             metadata.pop(EUREKA_FIELDS, None)
-        return with_common_fields(instance.replace(metadata=metadata), fields), fields.to_native()
+        return with_common_fields(instance.replace(metadata=metadata), fields), fields.to_foreign()
 
     def _up_since(self, fields: EurekaFields | None, status: Status) -> int:
         return (fields and fields.service_up_timestamp) or (self._clock.now_ms() if status == "UP" else 0)
 
     def _has_pull_out(self, record: Record) -> bool:
-        row = self._node.registry.management.operations.get(_target_of(record.key))
+        row = self._node.registry.traffic.operations.get(_target_of(record.key))
         return row is not None and any(operation.name == PULL_OUT for operation in row.operations)
 
     def _pull_out(self, call: CallContext, key: InstanceKey, *, begin: bool) -> Manage:
@@ -403,7 +403,7 @@ def _is_outdated(record: Record | None, last_dirty_timestamp: int | None) -> boo
     fields = None if record is None else stored_fields(record)
     if record is None or fields is None:
         return False
-    if status_of(record.instance) == "UNKNOWN" and native_fields(record) is not None:
+    if status_of(record.instance) == "UNKNOWN" and foreign_fields(record) is not None:
         return True
     return last_dirty_timestamp is not None and last_dirty_timestamp > fields.last_dirty_timestamp
 

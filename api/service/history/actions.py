@@ -70,7 +70,7 @@ class RouteNames(NamedTuple):
 
 async def route_names(registry: Registry) -> RouteNames:
     """Index the rules and groups of the state by their ids."""
-    routing, forgotten = registry.management.routing, registry.management.retention.forgotten
+    routing, forgotten = registry.traffic.routing, registry.traffic.retention.forgotten
     rules, groups = list(routing.rules.values()), list(routing.groups.values())
     return RouteNames(
         {rule.id: rule async for chunk in slices(rules) for rule in chunk},

@@ -193,7 +193,7 @@ class Recorder:
         # A round that is under way may have taken its batch before the latest entries.
         for _ in range(1 if self._round is None or self._round.done() else 2):
             self._write_by = 0.0
-            done, _ = await asyncio.wait([self._start_round()], timeout=self._threads.patience_s)
+            done, _ = await asyncio.wait([self._start_round()], timeout=self._threads.timeout_s)
             if not done:
                 return False
         is_imported = self._session is not None and self._session.retained is None
@@ -228,7 +228,7 @@ class Recorder:
         is_stale = self._session is None or self._session.registry is not self._node.registry
         if is_stale and not is_waiting and self._skipped_index is None:
             self._begin_session()
-        await thread.call(store.give_way)
+        await thread.call(store.free_disk_space)
         # A new member learns its cluster id before its first entry.
         if not is_waiting and (self._node.registry.applied_index or self._skipped_index) and self._is_write_due():
             self._write_by = time.monotonic() + WRITE_DELAY_S_MAX
@@ -302,7 +302,7 @@ class Recorder:
         if thread.waiting >= READS_WAITING_MAX:
             return None, "too many reads are waiting for its database"
         try:
-            async with asyncio.timeout(None if self._threads.patience_s is None else READ_TIMEOUT_S):
+            async with asyncio.timeout(None if self._threads.timeout_s is None else READ_TIMEOUT_S):
                 result = await thread.call(partial(store.read, query))
         except TimeoutError:
             return None, f"its database did not respond within {READ_TIMEOUT_S:g} s"

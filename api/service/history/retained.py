@@ -57,7 +57,7 @@ class Retained(NamedTuple):
 
     @classmethod
     def of(cls, registry: Registry, offset_ms: int, sources: Sources = ALL_SOURCES) -> Retained:
-        log = registry.management.log
+        log = registry.traffic.log
         return cls(
             changes=[change for source in sources for change in registry.history((source,))],
             tombstones=list(registry.tombstones.by_key.values()),

@@ -18,7 +18,7 @@ from artemis.api.service.slicing import Slicer, slices, weight
 from artemis.catalog.services import ServiceView
 from artemis.changes import InstanceChange
 from artemis.history.observations import InstanceObservation
-from artemis.model import Record, canonical, decode_instance, is_available
+from artemis.model import Record, canonical, decode_instance, is_serving
 
 
 class Step(Struct, gc=False):
@@ -36,8 +36,8 @@ class Step(Struct, gc=False):
 
 def step_of(observed: InstanceObservation) -> Step:
     former, change = observed.former, observed.change
-    served = former is not None and not observed.was_hidden and is_available(decode_instance(former.encoded))
-    serves = change.listed and is_available(decode_instance(change.encoded))
+    served = former is not None and not observed.was_hidden and is_serving(decode_instance(former.encoded))
+    serves = change.listed and is_serving(decode_instance(change.encoded))
     was_faulty = not served and former is not None and _is_faulty(former, is_hidden=observed.was_hidden)
     is_faulty = not serves and not change.removed and _is_faulty(change, is_hidden=not change.listed)
     return Step(observed, change.key.service_id, serves - served, is_faulty - was_faulty)
@@ -56,7 +56,7 @@ async def faulty_count(view: ServiceView, slicer: Slicer) -> int:
     faulty = 0
     for record in view:
         is_hidden = record.lease_id in view.hidden
-        if is_hidden or not is_available(record.instance):
+        if is_hidden or not is_serving(record.instance):
             faulty += _is_faulty(record, is_hidden=is_hidden)
         await slicer.spend(weight(record))
     return faulty

@@ -24,7 +24,7 @@ OBSERVATION_BYTES = 400
 
 
 def mark_of(registry: Registry) -> Mark:
-    operations = registry.management.log.written_count
+    operations = registry.traffic.log.written_count
     return Mark(
         registry.applied_index, registry.at_ms, registry.revision, operations, registry.tokens.digest, registry.clock_ms
     )

@@ -181,7 +181,7 @@ class Store:
 
     # Staying within the budget
 
-    def give_way(self) -> None:
+    def free_disk_space(self) -> None:
         """Shrink or delete the database if the disk is short of space. Call this often, even while it is closed."""
         with self._classifying():
             self._measure()

@@ -64,12 +64,12 @@ class Threads(NamedTuple):
 
     writer: Calls
     reader: Calls
-    patience_s: float | None
+    timeout_s: float | None
     """How long a read waits for the writer. None for no limit, and then reads have none either."""
 
     @classmethod
-    def for_disk(cls, patience_s: float) -> Threads:
-        return cls(CallThread("history writer"), CallThread("history reader"), patience_s)
+    def for_disk(cls, timeout_s: float) -> Threads:
+        return cls(CallThread("history writer"), CallThread("history reader"), timeout_s)
 
     @classmethod
     def inline(cls) -> Threads:

@@ -27,7 +27,7 @@ from artemis.api.service.discovery.feed import ChangeFeed
 from artemis.api.service.regions.marks import Marks, digest_of
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
-from artemis.api.service.waiters import TIMER_SECONDS
+from artemis.api.service.waiters import TIMER_S
 from artemis.catalog.services import ServiceView
 from artemis.changes import OWN, Change, Compacted, InstanceChange
 from artemis.errors import InvalidInput, Unavailable
@@ -90,8 +90,8 @@ class Exported(NamedTuple):
 
     @classmethod
     def of(cls, source: Record | InstanceChange) -> Exported:
-        native = source.native
-        return cls(source.encoded, native.data if native is not None and native.protocol == EUREKA else None)
+        foreign = source.foreign
+        return cls(source.encoded, foreign.data if foreign is not None and foreign.protocol == EUREKA else None)
 
     @property
     def size(self) -> int:
@@ -241,7 +241,7 @@ class ExportService:
             if isinstance(changes, Compacted):
                 return None
             found, revision = _exported(changes, token.services), registry.revision
-            if found or self._feed.draining or deadline - loop.time() < TIMER_SECONDS:
+            if found or self._feed.draining or deadline - loop.time() < TIMER_S:
                 return found
             with self._feed.subscribe(revision, reloads=False, actor=Actor(token.id)) as subscription:
                 await subscription.next(deadline - loop.time())

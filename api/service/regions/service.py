@@ -319,7 +319,7 @@ class RegionService:
         Imported ids use that suffix, so the state machine would refuse the import.
         """
         registry, slicer, suffix = self._node.registry, Slicer(LIGHT_BATCH_SIZE), f"@{region}"
-        logical = [(key.service_id, key.name) for key in registry.management.routing.logical]
+        logical = [(key.service_id, key.name) for key in registry.traffic.routing.logical]
         records = chain.from_iterable(service.all_records for service in registry.frozen_services())
         keys = (record.key for record in records)
         for service_id, instance_id in chain(logical, ((key.service_id, key.instance_id) for key in keys)):

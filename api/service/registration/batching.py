@@ -94,17 +94,17 @@ class Batcher(Generic[Item, Result]):
         self.pacer = Pacer(self._propose_waiting, now_ms)
 
     async def commit(
-        self, items: list[Item], left: Deadline, patience: float = 0.0, *, kind: str = ""
+        self, items: list[Item], left: Deadline, max_delay: float = 0.0, *, kind: str = ""
     ) -> tuple[Result, int]:
         """Commit ``items`` with a batch. Return its outcome, and the position of the first item in its command.
 
-        ``left``: the result of ``Deadline.remaining``. ``patience``: how many seconds the items may wait for others.
+        ``left``: the result of ``Deadline.remaining``. ``max_delay``: how many seconds the items may wait for others.
         Items of another ``kind`` are proposed at the same time, but in another command. Raises ``ArtemisError``.
         """
         loop = asyncio.get_running_loop()
         batch = self.open_batch(left, loop, kind)
         first = batch.add(items)
-        self.pacer.schedule(patience, left.timeout_ms, loop)
+        self.pacer.schedule(max_delay, left.timeout_ms, loop)
         await batch.finished(loop)
         return batch.result(), first
 

@@ -19,14 +19,14 @@ from artemis.api.common.foreign.consul import LEASED
 from artemis.api.common.foreign.eureka import EUREKA_FIELDS
 from artemis.api.common.text import shown, whole_number
 from artemis.api.service.validation import InstanceSpec
-from artemis.model import Instance, NativeRegistration, Record
+from artemis.model import ForeignRegistration, Instance, Record
 from artemis.traffic.routes import WEIGHT_MAX
 
 WARNINGS_MAX = 8
 """Maximum number of warnings per request and kind (fields, values), and of ignored field names stored per instance."""
 NAME_CHARACTERS_MAX = 64
 PROTOCOL = "ignored"
-"""``NativeRegistration.protocol`` under which the names of ignored fields are stored."""
+"""``ForeignRegistration.protocol`` under which the names of ignored fields are stored."""
 
 WarningReason = Literal["unknown-field", "unknown-status", "invalid-value", "adjusted", "hidden"]
 """``adjusted``: a valid value was moved within a limit, or has no effect. ``hidden``: a Consul node hides the
@@ -157,16 +157,16 @@ def value_warnings(instance: InstanceSpec | Instance) -> Iterator[InputWarning]:
         yield InputWarning("invalid-value", text)
 
 
-def remember_ignored(spec: InstanceSpec, names: Sequence[str]) -> NativeRegistration | None:
+def remember_ignored(spec: InstanceSpec, names: Sequence[str]) -> ForeignRegistration | None:
     """Encode the names of ignored fields for storage with the instance, so that any node can repeat the warnings."""
     if spec.metadata and (EUREKA_FIELDS in spec.metadata or LEASED in spec.metadata):
-        return None  # a ``NativeRegistration`` would hide that this is a Eureka or Consul instance from version 0.2.0
-    return NativeRegistration(PROTOCOL, msgspec.msgpack.encode(names))
+        return None  # a ``ForeignRegistration`` would hide that this is a Eureka or Consul instance from version 0.2.0
+    return ForeignRegistration(PROTOCOL, msgspec.msgpack.encode(names))
 
 
 def warnings_of(record: Record) -> Iterator[InputWarning]:
     """The warnings that the registration of a stored instance got."""
-    if record.native is not None and record.native.protocol == PROTOCOL:
-        for name in msgspec.msgpack.decode(record.native.data, type=list[str]):
+    if record.foreign is not None and record.foreign.protocol == PROTOCOL:
+        for name in msgspec.msgpack.decode(record.foreign.data, type=list[str]):
             yield unknown_field(name, likely_field(name))
     yield from value_warnings(record.instance)

@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from artemis.api.common.foreign.java import COPY_PROTOCOL
 from artemis.api.service.context import CallContext, Deadline
-from artemis.api.service.pacing import patience_s
+from artemis.api.service.pacing import max_delay_s
 from artemis.api.service.registration.batching import Batch, Batcher
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.writes.commit import commit
@@ -85,10 +85,10 @@ class RenewalBatcher:
         leases = _leases_of(records) if may_repeat else None
         lease_ids = [record.lease_id for record in records]
         expires_at_ms = min([record.deadline_ms for record in records])
-        patience = patience_s(idle_s, left.timeout_ms, expires_at_ms - registry.clock_ms)
+        max_delay = max_delay_s(idle_s, left.timeout_ms, expires_at_ms - registry.clock_ms)
         loop = asyncio.get_running_loop()
         started = loop.time()
-        outcome, first = await self._batcher.commit(lease_ids, left, patience)
+        outcome, first = await self._batcher.commit(lease_ids, left, max_delay)
         if all_renewed(outcome, first, len(lease_ids)):
             return RenewalResult(outcome.revision, leases=leases)
 
@@ -102,9 +102,9 @@ class RenewalBatcher:
 
         A session's lease id never changes, so no retry by key is needed.
         """
-        patience = patience_s(idle_s, left.timeout_ms, expires_at_ms - self._node.registry.clock_ms)
+        max_delay = max_delay_s(idle_s, left.timeout_ms, expires_at_ms - self._node.registry.clock_ms)
         # Batch sessions separately from instances, whose command may be RenewGroups, which cannot renew sessions.
-        outcome, position = await self._batcher.commit([lease_id], left, patience, kind="sessions")
+        outcome, position = await self._batcher.commit([lease_id], left, max_delay, kind="sessions")
         return all_renewed(outcome, position, 1)
 
     def open_batch(self, left: Deadline, loop: asyncio.AbstractEventLoop) -> Batch[int, Renewed]:
@@ -166,4 +166,4 @@ def _leases_of(records: Sequence[Record]) -> RenewedLeases:
 
 
 def _is_copy(record: Record | None) -> bool:
-    return record is not None and record.native is not None and record.native.protocol == COPY_PROTOCOL
+    return record is not None and record.foreign is not None and record.foreign.protocol == COPY_PROTOCOL

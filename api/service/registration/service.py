@@ -3,7 +3,7 @@
 A registration or removal is one command, so all of its accepted items become visible together. Rejected items are
 reported in the result.
 
-An instance's *epoch* is its lease id, which changes with every registration. Its *native registration* holds
+An instance's *epoch* is its lease id, which changes with every registration. Its *foreign registration* holds
 protocol-specific data, such as Eureka's extra fields.
 """
 
@@ -44,7 +44,7 @@ from artemis.checks.definitions import INSTANCE_CHECKS_MAX, CheckDefinition, add
 from artemis.deduplication import RequestId
 from artemis.errors import Unavailable
 from artemis.leases.evidence import Renewal
-from artemis.model import Instance, InstanceKey, NativeRegistration, Record, identity
+from artemis.model import ForeignRegistration, Instance, InstanceKey, Record, identity
 from artemis.outcomes import Conflict, Registered, Unregistered
 
 RE_REGISTER = "Instance is not exising! Need re-register."
@@ -159,7 +159,7 @@ class RegistrationService:
             return failure
         has_checks = spec.checks or CHECK_METADATA in (spec.metadata or ())
         if has_checks or spec.permanent or ignored:
-            extras = Extras(native=remember_ignored(spec, ignored) if ignored else None)
+            extras = Extras(foreign=remember_ignored(spec, ignored) if ignored else None)
             return self._validator.checked_registration(spec, policy, call.principal, extras)
         ttl_ms = self._validator.ttl_ms(spec, policy)
         if isinstance(ttl_ms, ItemFailure):
@@ -218,31 +218,36 @@ class RegistrationService:
         return WriteResult(failures, outcome.revision, len(accepted) - len(outcome.refused))
 
     def registration_step(
-        self, call: CallContext, instance: Instance, ttl_ms: int, policy: WritePolicy, native: NativeRegistration | None
+        self,
+        call: CallContext,
+        instance: Instance,
+        ttl_ms: int,
+        policy: WritePolicy,
+        foreign: ForeignRegistration | None,
     ) -> Register | RegisterChecked:
         """Validate the registration of one instance, and return it as the step of a transaction."""
         spec = InstanceSpec(**asdict(instance), lease_ttl_ms=ttl_ms)
         checked = self._validator.check(spec, policy, call.principal) or self._validator.checked_registration(
-            spec, policy, call.principal, Extras(native=native)
+            spec, policy, call.principal, Extras(foreign=foreign)
         )
         if isinstance(checked, ItemFailure):
             raise PermissionDenied(checked.message) if checked.reason == "forbidden" else Rejected(checked.message)
         return self.command((checked,), ())
 
     def update_step(
-        self, call: CallContext, record: Record, instance: Instance, native: NativeRegistration | None
+        self, call: CallContext, record: Record, instance: Instance, foreign: ForeignRegistration | None
     ) -> Register | RegisterChecked:
         """The step that replaces ``record`` with ``instance``, and keeps its TTL and its checks."""
         if denial := self._validator.denial(call.principal, instance.service_id, instance.metadata):
             raise PermissionDenied(denial)
         checks = self._updated_checks(call, record, instance)
-        return self.command((CheckedRegistration(instance, record.ttl_ms, checks, native),), ())
+        return self.command((CheckedRegistration(instance, record.ttl_ms, checks, foreign),), ())
 
     def _updated_checks(self, call: CallContext, record: Record, instance: Instance) -> tuple[CheckDefinition, ...]:
         """The checks of ``record``, with the check that ``CHECK_METADATA`` requests updated to match ``instance``."""
         registry = self._node.registry
         former = record.instance
-        checks = registry.health.definitions_of(registry.find(record.key))
+        checks = registry.checks.definitions_of(registry.find(record.key))
         entries = [(each.metadata or {}).get(CHECK_METADATA) for each in (former, instance)]
         if entries[0] == entries[1] and address_fields(former) == address_fields(instance):
             return checks  # not validated again: check_networks may have changed, which is no fault of this write
@@ -278,7 +283,7 @@ class RegistrationService:
             each if isinstance(each, CheckedRegistration) else CheckedRegistration(each.instance, each.ttl_ms)
             for each in registrations
         ]
-        if any(item.checks or not item.ttl_ms or item.native is not None for item in items):
+        if any(item.checks or not item.ttl_ms or item.foreign is not None for item in items):
             return RegisterChecked(tuple(items), conditions)
         return Register(tuple([Registration(item.instance, item.ttl_ms) for item in items]), conditions)
 

@@ -47,7 +47,7 @@ async def list_checks(registry: Registry, query: CheckQuery) -> CheckPage:
     matching: list[Check] = []
     counts = Counter[Verdict]()
     batch_size = HEAVY_BATCH_SIZE if query.text else MEDIUM_BATCH_SIZE
-    async for chunk in slices(list(registry.health.table.by_id.values()), batch_size):
+    async for chunk in slices(list(registry.checks.table.by_id.values()), batch_size):
         for check in chunk:
             if _matches(registry, check, query):
                 counts[check.verdict] += 1
@@ -62,7 +62,7 @@ async def list_checks(registry: Registry, query: CheckQuery) -> CheckPage:
 
     # One row more than the limit tells whether there is a next page.
     rows = await first_rows([matching], cursor_of, query.after, query.limit + 1, descending=False)
-    probers = registry.health.probers(registry.expiry_clock_ms)
+    probers = registry.checks.probers(registry.expiry_clock_ms)
     views = [
         view_of(check, instance, probers)
         async for chunk in slices(rows[: query.limit], MEDIUM_BATCH_SIZE)

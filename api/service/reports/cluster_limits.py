@@ -37,7 +37,7 @@ def cluster_limits(registry: Registry) -> list[ClusterLimit]:
     """All limits, first those that have a setting."""
     quota, coordination, locks = registry.quota, registry.sessions.quota, registry.locks
     sessions = max(len(registry.sessions.by_id), locks.holder_count + locks.waiter_count)
-    checks, most_checks, sets = registry.health.table, check_quotas(), registry.part(ownership.Ownership)
+    checks, most_checks, sets = registry.checks.table, check_quotas(), registry.part(ownership.Ownership)
     by_team = registry.teams.by_name
     return [
         ClusterLimit("instances", registry.instance_count, quota.instances, "quota_instances"),
@@ -45,17 +45,17 @@ def cluster_limits(registry: Registry) -> list[ClusterLimit]:
         ClusterLimit("keys", len(registry.keys.by_name), coordination.keys, "quota_keys"),
         ClusterLimit("key_bytes", registry.keys.size_bytes, coordination.key_bytes, "quota_key_bytes"),
         ClusterLimit("sessions", sessions, coordination.sessions, "quota_sessions"),
-        _counting("nodes", registry.nodes.count, quota.instances, "Consul nodes"),
+        _counting("nodes", registry.consul_nodes.count, quota.instances, "Consul nodes"),
         _counting("checks", len(checks.by_id), most_checks["checks"], "health checks"),
         _counting("probes", checks.probe_rate / RATE_UNIT, most_checks["probes"] // RATE_UNIT, "probes per second"),
         _counting(
             "management_bytes",
-            registry.management.used_bytes,
+            registry.traffic.used_bytes,
             management.SIZE_BYTES_MAX,
             "bytes for pull-outs, groups and route rules",
         ),
         _counting(
-            "logical_instances", len(registry.management.routing.logical), edit_limits.LOGICAL_MAX, "logical instances"
+            "logical_instances", len(registry.traffic.routing.logical), edit_limits.LOGICAL_MAX, "logical instances"
         ),
         _counting("apply_bytes", sets.size_bytes, ownership.OWNERSHIP_BYTES_MAX, "bytes for the records of apply"),
         _counting(
@@ -67,7 +67,7 @@ def cluster_limits(registry: Registry) -> list[ClusterLimit]:
         _counting("elections", len(registry.primaries.elections), primaries.ELECTIONS_MAX, "elections"),
         _counting("failover_policies", len(registry.failover.policies), regions.POLICIES_MAX, "failover policies"),
         _counting("imports", len(registry.imports.by_name), regions.IMPORTS_MAX, "imported regions"),
-        _counting("tokens", len(registry.auth.tokens), tokens.TOKENS_MAX, "tokens"),
+        _counting("tokens", len(registry.access.tokens), tokens.TOKENS_MAX, "tokens"),
         _counting("issuers", len(registry.issuers.by_name), issuers.ISSUERS_MAX, "issuers"),
         _counting("teams", len(by_team) - (teams.NO_TEAM in by_team), teams.TEAMS_MAX, "teams"),
         _counting("team_names", registry.teams.name_count, teams.NAMES_MAX, "service ids and prefixes of teams"),

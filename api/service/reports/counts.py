@@ -231,7 +231,7 @@ class CountTable:
         registry = self._node.registry
         if (registry.reserved.region_of(service_id) or "") != self._region:
             return None
-        if service_id == NODES_SERVICE and registry.nodes.has_instances:
+        if service_id == NODES_SERVICE and registry.consul_nodes.has_instances:
             return None  # Consul's nodes in log format 6, which no list shows
         return registry.whole_service(service_id)
 

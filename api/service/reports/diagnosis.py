@@ -34,7 +34,7 @@ from artemis.catalog.machines import canonical_address, machine_of
 from artemis.catalog.worker_ids import configured_id, worker_prefix
 from artemis.changes import IMPORTED, OWN, InstanceChange
 from artemis.checks.table import Check
-from artemis.model import Instance, InstanceKey, Record, canonical, is_available
+from artemis.model import Instance, InstanceKey, Record, canonical, is_serving
 from artemis.registry import Registry
 from artemis.traffic.model import PULL_OUT, Target, TrafficOperation
 from artemis.traffic.weights import CANARY, own_weight
@@ -314,14 +314,14 @@ class Diagnosis:
     def _checks(self, record: Record) -> Iterator[tuple[FindingCode, str]]:
         """A finding for each check that is not passing."""
         node = f"Its Consul node {node_name_of(record.instance)!r}"
-        match self._registry.nodes.status_of(record):
+        match self._registry.consul_nodes.status_of(record):
             case "maintenance":
                 yield "check-failing", f"{node} is in maintenance mode."
             case "critical":
                 yield "check-failing", f"{node} has a critical check."
             case "warning":
                 yield "check-warning", f"{node} has a check that warns. That does not hide it."
-        for check in self._registry.health.checks_of(record):
+        for check in self._registry.checks.checks_of(record):
             status = check.status
             target = describe_target(check.definition, record.instance) or status.name
             subject = f"Its check {status.type} {target or ''}".rstrip()
@@ -343,19 +343,19 @@ class Diagnosis:
         """Why a starting check has no verdict yet, as a sentence to append."""
         if not check.definition.is_probed:
             return " The instance has not reported yet."
-        if not self._registry.health.probers(self._registry.expiry_clock_ms):
+        if not self._registry.checks.probers(self._registry.expiry_clock_ms):
             return " No member probes now; see check_networks."
         return "" if check.suspect is None else f" It failed at {check.suspect}, which no other member has confirmed."
 
     def _elsewhere(self, instance: Instance) -> Iterator[tuple[FindingCode, str]]:
         region_id, zone_id = self._location
-        if region_id and region_id not in self._registry.management.regions_of(instance):
+        if region_id and region_id not in self._registry.traffic.regions_of(instance):
             yield "other-region", f"It is in region {instance.region_id!r}, not {region_id!r}."
         elif zone_id and canonical(instance.zone_id) != zone_id:
             yield "other-zone", f"It is in zone {instance.zone_id!r}, not {zone_id!r}."
 
     def _pull_outs(self, instance: Instance, key: InstanceKey) -> Iterator[tuple[FindingCode, str]]:
-        for stored in self._registry.management.hiding(instance, key):
+        for stored in self._registry.traffic.hiding(instance, key):
             target = stored.target
             if target.kind != "instance":
                 subject = f"Its {_target_text(target)}"
@@ -368,7 +368,7 @@ class Diagnosis:
 
     def _pending_pull_outs(self, wanted: Callable[[Target], bool]) -> Iterator[Finding]:
         """The pull-outs that will apply to an instance when it registers. ``wanted`` gets canonical targets."""
-        for target, stored in self._registry.management.operations.items():
+        for target, stored in self._registry.traffic.operations.items():
             if wanted(target):
                 for operation in stored.operations:
                     yield Finding("pulled-out", self._operation(f"The {_target_text(stored.target)}", operation))
@@ -500,7 +500,7 @@ def _traffic_obstacles(record: Record, table: RoutingTable) -> Iterator[tuple[Fi
     instance = record.instance
     if record.drained:
         yield "pulled-out", "Its status is overridden until the override is removed or it unregisters."
-    if not is_available(instance):
+    if not is_serving(instance):
         yield "not-up", f"Its status is {instance.status!r}, and most clients take only instances that are up."
     if table.excludes(record):
         text = f"The rule {CANARY} gives it a share of 0, so callers do not choose it. See `artemis traffic`."

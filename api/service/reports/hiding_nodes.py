@@ -43,13 +43,13 @@ class HidingNodes:
     @property
     def may_exist(self) -> bool:
         """False in most clusters, in which case registrations need no further work."""
-        return bool(self._node.registry.nodes.alarms)
+        return bool(self._node.registry.consul_nodes.alarms)
 
     def warnings(self, registered: Iterable[tuple[str, str]]) -> list[InputWarning]:
         """A warning about the first hidden instance among pairs of a node name and a service id, if there is one."""
         if not self.may_exist:
             return []
-        nodes = self._node.registry.nodes
+        nodes = self._node.registry.consul_nodes
         for name, service_id in registered:
             entry = nodes.effective(name)
             if entry is not None and entry.hides(canonical(service_id)):
@@ -83,7 +83,7 @@ class HidingNodes:
         return failures, True
 
     async def _failures(self, scope: ServiceScope | None) -> AsyncGenerator[NodeFailure, None]:
-        nodes, slicer = self._node.registry.nodes, Slicer(MEDIUM_BATCH_SIZE)
+        nodes, slicer = self._node.registry.consul_nodes, Slicer(MEDIUM_BATCH_SIZE)
         for name in list(nodes.alarms):
             entry = nodes.get(name) or NodeEntry(name)
             first_lease_ids = nodes.first_hidden_lease_ids.get(name, {})
@@ -114,6 +114,6 @@ class HidingNodes:
             return record.lease_id >= first_lease_id
         # The failure began before ``formats.FAILURE_ORDER``, so its start can only be estimated.
         if check is not None and check.status is not None:
-            running = self._node.registry.health.table.by_id.get(check.status.id)
+            running = self._node.registry.checks.table.by_id.get(check.status.id)
             return running is not None and record.granted_ms > running.since_ms
         return record.revision > entry.revision  # it began with the last edit of the node, or earlier

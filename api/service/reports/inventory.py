@@ -39,7 +39,7 @@ from artemis.catalog.part import Catalog
 from artemis.catalog.services import ServiceView
 from artemis.catalog.worker_ids import configured_id, worker_prefix
 from artemis.errors import InvalidInput
-from artemis.model import Instance, InstanceHealth, Record, canonical, is_available
+from artemis.model import Instance, InstanceHealth, Record, canonical, is_serving
 from artemis.teams.model import NO_TEAM
 from artemis.traffic.model import DEFAULT_GROUP
 
@@ -351,7 +351,7 @@ class InventoryService:
             view = self._node.registry.whole_service(record.place.service_id)
             if view is None or record.lease_id not in view.held:
                 return False
-        instance, management = record.instance, self._node.registry.management
+        instance, management = record.instance, self._node.registry.traffic
         if wanted.region_id is not None and wanted.region_id not in management.regions_of(instance):
             return False
         if not wanted.matches(instance):
@@ -369,7 +369,7 @@ class InventoryService:
             case "held":
                 return state.held
             case "down":
-                return not is_available(record.instance)
+                return not is_serving(record.instance)
             case "warning":
                 return warns(record)
             case _:

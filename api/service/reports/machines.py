@@ -80,7 +80,7 @@ async def _addresses_with_problems(
 ) -> set[str]:
     """The addresses of the pulled-out machines, and of the instances in ``scope`` whose state is not ``up``."""
     counts = await counter.all()
-    addresses = {target.name for target in node.registry.management.operations if target.kind == "server"}
+    addresses = {target.name for target in node.registry.traffic.operations if target.kind == "server"}
     slicer = Slicer(MEDIUM_BATCH_SIZE)
     for service_id in list(counts.not_all_up):
         if not may_read(scope, service_id) or (view := node.registry.whole_service(service_id)) is None:
@@ -123,7 +123,7 @@ async def _count_machines(
 ) -> list[MachineCounts]:
     """Count own instances by machine, from the address ``first_ip`` on. Without a scope, add empty pulled-out ones."""
     machines: dict[Cursor, MachineCounts] = {}
-    async for targets in slices(list(registry.management.operations)):
+    async for targets in slices(list(registry.traffic.operations)):
         for target in targets:
             if target.kind == "server" and scope is None:
                 _row_of(machines, registry, target.name, target.region_id)
@@ -146,7 +146,7 @@ async def _count_machines(
 
 def _row_of(machines: dict[Cursor, MachineCounts], registry: Registry, ip: str, region_id: str) -> MachineCounts:
     """Return the row of a machine, after adding an empty row to ``machines`` if it has none."""
-    management = registry.management
+    management = registry.traffic
     if not region_id and len(management.home_regions) == 1:
         region_id = management.home_regions[0]
     if (ip, region_id) not in machines:

@@ -89,7 +89,7 @@ async def _largest_services(registry: Registry, *, by_bytes: bool) -> Ranking:
 
 
 async def _most_management_bytes(registry: Registry) -> Ranking:
-    management, amounts = registry.management, Counter[str]()
+    management, amounts = registry.traffic, Counter[str]()
     routing, counts_deleted = management.routing, not management.retention.is_active
     tables: list[Table[Any, Any]] = [management.operations, routing.groups, routing.rules, routing.logical]
     for table in tables:
@@ -103,7 +103,7 @@ async def _most_management_bytes(registry: Registry) -> Ranking:
 
 async def _most_logical_instances(registry: Registry) -> Ranking:
     amounts = Counter[str]()
-    async for keys in slices(list(registry.management.routing.logical)):
+    async for keys in slices(list(registry.traffic.routing.logical)):
         amounts.update(key.service_id for key in keys)
     return amounts.most_common(NAMES_MAX)
 

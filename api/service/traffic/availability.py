@@ -17,7 +17,7 @@ from artemis.api.service.checks.text import verdict_text
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, SlowlyFreedList, slices
 from artemis.api.service.work import hold
-from artemis.model import HIDING_VERDICTS, Instance, Record, canonical, is_available
+from artemis.model import HIDING_VERDICTS, Instance, Record, canonical, is_serving
 from artemis.registry import Registry
 from artemis.traffic.model import Target
 
@@ -48,7 +48,7 @@ class Availability(Struct, frozen=True, gc=False):
     @property
     def serving(self) -> bool:
         """Whether clients send requests to the instance, which they also do while it is held."""
-        return self.listed and is_available(self.instance)
+        return self.listed and is_serving(self.instance)
 
     @property
     def is_failover(self) -> bool:
@@ -67,7 +67,7 @@ class Availability(Struct, frozen=True, gc=False):
             for check in self.record.health.checks:
                 if check.verdict in HIDING_VERDICTS:
                     yield f"its check is {check.verdict}: {verdict_text(check)}"
-        if not is_available(self.instance):
+        if not is_serving(self.instance):
             yield f"its status is {shown(self.instance.status)}"
         if self.held:
             yield "its lease is overdue or its check fails, and only protection keeps it listed"
@@ -120,7 +120,7 @@ async def availability_batches(
 
     ``only``: the records to examine, in place of all. Discovery filters would then see only these.
     """
-    management, view = registry.management, registry.whole_service(service_id)
+    management, view = registry.traffic, registry.whole_service(service_id)
     assumptions = tuple(
         {alias: is_out for target, is_out in assumed.items() for alias in management.aliases(target)}
         for assumed in assumptions
@@ -151,7 +151,7 @@ async def availability_batches(
 async def _unfiltered(
     registry: Registry, members: Sequence[Record | Instance], held: Container[int], assumptions: Sequence[Assumed]
 ) -> AsyncIterator[list[list[Availability]]]:
-    management = registry.management
+    management = registry.traffic
     async for chunk in slices(members, HEAVY_BATCH_SIZE):
         results: list[list[Availability]] = [[] for _ in assumptions]
         for each in chunk:
@@ -163,7 +163,7 @@ async def _unfiltered(
             actual = [target for target in targets if target in management.operations and management.is_out(target)]
             is_held = record is not None and record.lease_id in held
             is_hidden = record is not None and (record.failing or record.drained)
-            is_up = is_available(instance, silent=is_held)
+            is_up = is_serving(instance) and not is_held
             for result, assumed in zip(results, assumptions, strict=True):
                 out = _assuming(assumed, targets, actual)
                 listed = not out and not is_hidden

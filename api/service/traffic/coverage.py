@@ -13,7 +13,7 @@ from typing import NamedTuple
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, slices
 from artemis.catalog.part import Catalog
 from artemis.catalog.worker_ids import worker_prefix
-from artemis.model import Instance, InstanceKey, Record, is_available
+from artemis.model import Instance, InstanceKey, Record, is_serving
 from artemis.registry import Registry
 from artemis.traffic.model import Target
 
@@ -35,7 +35,7 @@ class Coverage:
             async for chunk in slices(registry.candidates(target)):
                 for record in chunk:
                     self._at_machine.setdefault(record.service_id, []).append(record.key)
-            service_ids = list({*self._at_machine, *registry.management.routing.services_at({target.name})})
+            service_ids = list({*self._at_machine, *registry.traffic.routing.services_at({target.name})})
         else:
             return [target.service_id]
         runs = [sorted(chunk) async for chunk in slices(service_ids)]
@@ -78,7 +78,7 @@ class Remainder(NamedTuple):
             await slicer.spend(1)
             if record.lease_id in self.examined or record.lease_id in view.hidden or record.lease_id in view.held:
                 continue
-            if is_available(instance := record.instance):
+            if is_serving(instance := record.instance):
                 yield instance
 
 

@@ -34,7 +34,7 @@ from artemis.traffic.edits import (
     ReleaseLink,
 )
 from artemis.traffic.model import Group, GroupKey, RouteRule, Target
-from artemis.traffic.part import Management
+from artemis.traffic.part import Traffic
 from artemis.traffic.routing import ScopedName, row_key_of
 
 ITEMS_MAX = 1_000
@@ -61,7 +61,7 @@ def bounded_edits(edits: Iterable[Edit]) -> tuple[Edit, ...]:
     return tuple(found)
 
 
-def check_cost(command: Manage, management: Management) -> None:
+def check_cost(command: Manage, management: Traffic) -> None:
     """Raise ``Rejected`` if ``command`` would write too much in the current state.
 
     Also rejects logical instances beyond ``LOGICAL_MAX``. A single removal is not charged for its row or its service's
@@ -82,7 +82,7 @@ def check_cost(command: Manage, management: Management) -> None:
         )
 
 
-def _exceeds(bytes_max: int, command: Manage, management: Management) -> bool:
+def _exceeds(bytes_max: int, command: Manage, management: Traffic) -> bool:
     return any(written > bytes_max for written in accumulate(_written(command, management)))
 
 
@@ -91,7 +91,7 @@ def _is_change_of_weights(command: Manage) -> bool:
     return not command.by.is_java and any(isinstance(edit, PutLink | ReleaseLink) for edit in command.edits)
 
 
-def _check_change_of_weights(command: Manage, management: Management) -> None:
+def _check_change_of_weights(command: Manage, management: Traffic) -> None:
     """Raise ``Rejected`` if a change of one rule's weights writes too much. One that adds links has the lower limit."""
     puts = [edit for edit in command.edits if isinstance(edit, PutLink)]
     added = {edit.group.canonical for edit in puts}
@@ -114,17 +114,17 @@ def _check_change_of_weights(command: Manage, management: Management) -> None:
     )
 
 
-def written_bytes(command: Manage, management: Management) -> int:
+def written_bytes(command: Manage, management: Traffic) -> int:
     """The cost of a command that has passed ``check_cost``."""
     return sum(_written(command, management))
 
 
-def services_of(edits: Iterable[Edit], management: Management) -> list[str]:
+def services_of(edits: Iterable[Edit], management: Traffic) -> list[str]:
     """Canonical ids of the services whose rows ``edits`` change, each once."""
     return list(dict.fromkeys(_row_of(edit, management)[0].service_id for edit in edits))
 
 
-def _written(command: Manage, management: Management) -> Iterator[int]:
+def _written(command: Manage, management: Traffic) -> Iterator[int]:
     """Estimate the bytes that ``command`` writes, lazily, so that the caller can stop at the limit."""
     author, routing = len(encode(command.by)), management.routing
     sizes: dict[Hashable, int] = {}
@@ -157,7 +157,7 @@ def _written(command: Manage, management: Management) -> Iterator[int]:
                 yield from (linked(link.group) for link in rule.links)
 
 
-def _row_of(edit: Edit, management: Management) -> tuple[Target | ScopedName | GroupKey, object]:
+def _row_of(edit: Edit, management: Traffic) -> tuple[Target | ScopedName | GroupKey, object]:
     """The key of the row that ``edit`` changes, and the current row if the edit rewrites it."""
     match edit:
         case Begin() | End():

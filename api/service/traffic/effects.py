@@ -108,7 +108,7 @@ class _ServiceTally:
     """Adds up the effect on one service, batch by batch."""
 
     def __init__(self, registry: Registry, service_id: str, target: Target, *, is_out: bool) -> None:
-        view, routing = registry.whole_service(service_id), registry.management.routing
+        view, routing = registry.whole_service(service_id), registry.traffic.routing
         self._service_id = service_id if view is None else view.service_id
         self._target, self._is_out = target, is_out
         self._covered = self._changed = self._listed = 0
@@ -287,7 +287,7 @@ async def measure(
 
 def _existing(registry: Registry, targets: Iterable[Target]) -> Iterator[ExistingPullOut]:
     # Several targets may be aliases of one stored row, because an instance need not name its region.
-    rows = {row.target: row for target in targets for row in registry.management.operations_on(target)}
+    rows = {row.target: row for target in targets for row in registry.traffic.operations_on(target)}
     for row in rows.values():
         for each in row.operations:
             by = each.by
@@ -329,7 +329,7 @@ def _next_primary(registry: Registry, service_id: str, pulled_out: Target) -> st
         record = None if key is None else catalog.find_own(key)
         if record is None or catalog.is_pulled_out(record):
             continue
-        if pulled_out not in registry.management.targets(record.instance, record.key):
+        if pulled_out not in registry.traffic.targets(record.instance, record.key):
             return record.instance.instance_id
     return None
 

@@ -93,7 +93,7 @@ def _removals_max(rule: RouteRule, weight_count: int) -> int:
 
 async def _names_in_use(registry: Registry, rule: RouteRule) -> set[str]:
     """The names of the service's groups that have an instance, a member, a tag or a pull-out in any zone."""
-    service_id, management = canonical(rule.service_id), registry.management
+    service_id, management = canonical(rule.service_id), registry.traffic
     names = {group_name(row.instance) for row in management.routing.logical.of_service(service_id)}
     names |= {
         canonical(group.key.name).strip()

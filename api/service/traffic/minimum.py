@@ -18,7 +18,7 @@ from artemis.traffic.minimum import MinimumCheck
 async def check_minimum(node: ReplicatedRegistry, command: ManageWithMinimum) -> None:
     """Raise the error that ``command`` would get in the applied state, such as ``BelowMinimum``."""
     registry = node.registry
-    check = MinimumCheck(registry.management, registry, command.target, command.min_available, by_address=True)
+    check = MinimumCheck(registry.traffic, registry, command.target, command.min_available, by_address=True)
     slicer = Slicer(MEDIUM_BATCH_SIZE)
     for work in check.steps():
         await slicer.spend(work)

@@ -31,7 +31,7 @@ _MAINTENANCE = frozenset({SERVICE_MAINTENANCE, NODE_MAINTENANCE})
 
 def operations_on(registry: Registry, target: Target) -> list[TrafficOperation]:
     """The pull-outs of the target itself, of every protocol."""
-    return [each for row in registry.management.operations_on(target.canonical) for each in row.operations]
+    return [each for row in registry.traffic.operations_on(target.canonical) for each in row.operations]
 
 
 def check_replacement(registry: Registry, target: Target, by: Author, duration_ms: int | None) -> list[TrafficWarning]:
@@ -116,7 +116,7 @@ async def locate_machine(
 
 async def _regions_of_machine(registry: Registry, address: str, *, out: bool) -> list[str]:
     """The regions of the instances at an address, or else of its pull-outs. A bring-back prefers the latter."""
-    management, stored, registered = registry.management, set[str](), set[str]()
+    management, stored, registered = registry.traffic, set[str](), set[str]()
     async for chunk in slices(list(management.operations.regions)):
         stored.update(each for each in chunk if Target("server", each, name=address) in management.operations)
     async for records in slices(registry.candidates(Target("server", "", name=address)), MEDIUM_BATCH_SIZE):

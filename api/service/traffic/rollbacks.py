@@ -12,7 +12,7 @@ from collections.abc import Container, Iterable
 from artemis.model import canonical
 from artemis.traffic.edits import Begin, Edit, End, PutGroup
 from artemis.traffic.model import GroupKey
-from artemis.traffic.part import Management
+from artemis.traffic.part import Traffic
 from artemis.traffic.routes import ACTIVE
 
 ROLLBACK = "rollback"
@@ -24,7 +24,7 @@ UPKEEP_EDITS_MAX = 240
 class Rollbacks:
     """The rollbacks of one service at one moment. Names are canonical, and have no white space around them."""
 
-    def __init__(self, management: Management, service_id: str) -> None:
+    def __init__(self, management: Traffic, service_id: str) -> None:
         routing, service_id = management.routing, canonical(service_id)
         self._groups = dict.fromkeys(group.key.canonical for group in routing.groups.of_service(service_id))
         self.pulled_out = dict.fromkeys(key for key in self._groups if _has_rollback(management, key))
@@ -76,6 +76,6 @@ class Rollbacks:
         return edits
 
 
-def _has_rollback(management: Management, key: GroupKey) -> bool:
+def _has_rollback(management: Traffic, key: GroupKey) -> bool:
     rows = filter(None, map(management.operations.get, management.aliases(key.target)))
     return any(operation.name == ROLLBACK for row in rows for operation in row.operations)

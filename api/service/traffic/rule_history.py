@@ -13,7 +13,7 @@ from artemis.api.service.slicing import slices
 from artemis.api.service.traffic.rollbacks import ROLLBACK
 from artemis.api.service.traffic.rule_plans import Weights
 from artemis.traffic.model import Author, GroupKey, GroupOperation, LinkChange, LogRow, RouteRule
-from artemis.traffic.part import Management
+from artemis.traffic.part import Traffic
 from artemis.traffic.routes import fixed_weight
 
 STAGE = "stage"
@@ -120,7 +120,7 @@ class RuleHistory:
                 self._change = None
 
 
-async def read_history(management: Management, rule: RouteRule) -> RuleHistory:
+async def read_history(management: Traffic, rule: RouteRule) -> RuleHistory:
     """Replay the rows of the operation log that concern a rule and its groups."""
     keys = {management.routing.groups[link.group].id: link.group for link in rule.links}
     history, rows = RuleHistory(rule), management.log.rows()

@@ -94,7 +94,7 @@ class RuleService:
 
     def rules(self, service_id: str, scope: ServiceScope | None = None) -> list[RouteRule]:
         """The route rules of a canonical ``service_id``. An empty id selects all services in ``scope``."""
-        rules = self._node.registry.management.routing.rules
+        rules = self._node.registry.traffic.routing.rules
         found = rules.of_service(service_id) if service_id else rules.values()
         return [rule for rule in found if not rule.deleted and may_read(scope, rule.service_id)]
 
@@ -109,7 +109,7 @@ class RuleService:
             with memory_scope():
                 instances = await self._instances(service_id)
                 for rule in own:
-                    found[rule.id] = await shares_of(rule, self._node.registry.management.routing, instances)
+                    found[rule.id] = await shares_of(rule, self._node.registry.traffic.routing, instances)
                     await slicer.spend(1 + len(rule.links) + len(instances))
         return [found[rule.id] for rule in rules]
 
@@ -191,7 +191,7 @@ class RuleService:
             returning = [key for key in weights if planner.rollbacks.excludes(key)]
             if returning:
                 # Only a weight that was staged after the rollback says that the group is to return.
-                named = (await read_history(self._node.registry.management, rule)).staged_since_rollback
+                named = (await read_history(self._node.registry.traffic, rule)).staged_since_rollback
                 if stale := [key for key in returning if key not in named]:
                     raise Rejected(
                         f"The staged weights include group {shown(stale[0].name)}, which was rolled back. "
@@ -236,7 +236,7 @@ class RuleService:
         """Plan to restore the weights from before a rule's last change, and the rollbacks that it began or ended."""
         rule = await self._require(call, service_id, name)
         planner = await self._planner(call, service_id, name, rule)
-        history, rollbacks = await read_history(self._node.registry.management, rule), planner.rollbacks
+        history, rollbacks = await read_history(self._node.registry.traffic, rule), planner.rollbacks
         if history.previous is None:
             command = planner.command("rollback", "GROUP")
             raise Rejected(f"rule: {shown(rule.name)} has no earlier weights. To withdraw a group, run: {command}")
@@ -313,7 +313,7 @@ class RuleService:
     def _weight_edits(
         self, service_id: str, name: str, weights: Weights, former: FormerGroups, *, stage: bool
     ) -> Iterator[Edit]:
-        routing, old = self._node.registry.management.routing, self._find(service_id, name, deleted=True)
+        routing, old = self._node.registry.traffic.routing, self._find(service_id, name, deleted=True)
         links = () if old is None else old.links
         if old is None or old.deleted or not is_active(old.status):
             description, strategy = (None, WEIGHTED) if old is None else (old.description, old.strategy)
@@ -340,15 +340,15 @@ class RuleService:
         edits = bounded_edits(plan.edits)
         self._traffic.check_strict(call, intent, plan.warnings)
         key, registry = ScopedName(canonical(service_id), canonical(name)), self._node.registry
-        old = _copy_of(registry.management.routing, key)
+        old = _copy_of(registry.traffic.routing, key)
         before = await self._instances(service_id)
         if intent.dry_run:
-            new = _copy_of(self._node.registry.management.routing, key)
+            new = _copy_of(self._node.registry.traffic.routing, key)
             after = await self._instances(service_id, self._simulate(edits, new))
         else:
             if edits or self._traffic.is_retry(call, intent):  # a retry waits for the first attempt's pull-outs
                 await self._traffic.apply(call, edits, intent.by, intent.request, [expected])
-            new = _copy_of(self._node.registry.management.routing, key)
+            new = _copy_of(self._node.registry.traffic.routing, key)
             after = await self._instances(service_id, may_refuse=False)
         stored = new.rules.get(key) or _forgotten_rule(service_id, name)
         rule = await shares_of(stored, new, after)
@@ -374,7 +374,7 @@ class RuleService:
             if isinstance(edit, Begin):
                 assumed[edit.target] = True
             elif isinstance(edit, End):
-                row = self._node.registry.management.operations.get(edit.target)
+                row = self._node.registry.traffic.operations.get(edit.target)
                 assumed[edit.target] = row is not None and any(each.name != edit.operation for each in row.operations)
             else:
                 routing.edit(edit, Author())
@@ -389,7 +389,7 @@ class RuleService:
 
     async def _planner(self, call: CallContext, service_id: str, name: str, rule: RouteRule | None) -> Planner:
         """Create a planner that counts rolled-back groups as in traffic, because naming one ends its pull-out."""
-        rollbacks = Rollbacks(self._node.registry.management, service_id)
+        rollbacks = Rollbacks(self._node.registry.traffic, service_id)
         planner = Planner(service_id, self._region_id, name, rule, rollbacks)
         ended = rollbacks.end(rollbacks.pulled_out)
         instances = await self._instances(service_id, self._simulate(ended, Routing(OperationLog(), {})))
@@ -405,7 +405,7 @@ class RuleService:
     async def _for_canary(self, planner: Planner, rule: RouteRule | None, wanted: CanaryShare) -> Weights:
         if rule is None or not planner.needs_successor(wanted):
             return planner.for_canary(wanted, {})
-        return planner.for_canary(wanted, (await read_history(self._node.registry.management, rule)).last_weighted)
+        return planner.for_canary(wanted, (await read_history(self._node.registry.traffic, rule)).last_weighted)
 
     async def _unknown_service(self, call: CallContext, service_id: str) -> str:
         return await unknown_service(self._node.registry, service_id, self._traffic.read_scope(call))
@@ -422,7 +422,7 @@ class RuleService:
         ]
 
     def _find(self, service_id: str, name: str, *, deleted: bool = False) -> RouteRule | None:
-        rule = self._node.registry.management.routing.rules.get(ScopedName(canonical(service_id), canonical(name)))
+        rule = self._node.registry.traffic.routing.rules.get(ScopedName(canonical(service_id), canonical(name)))
         return None if rule is None or (rule.deleted and not deleted) else rule
 
     async def _require(self, call: CallContext, service_id: str, name: str) -> RouteRule:

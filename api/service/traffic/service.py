@@ -179,7 +179,7 @@ class TrafficService:
         for edit in edits:
             if isinstance(edit, Begin | End):
                 self._authorize_target(call, edit.target)
-        for service_id in services_of(edits, self._node.registry.management):
+        for service_id in services_of(edits, self._node.registry.traffic):
             self.authorize(call, service_id)
         for instance in (edit.instance for edit in edits if isinstance(edit, PutLogical)):
             # A logical instance's metadata can claim the Eureka address of another service.
@@ -210,7 +210,7 @@ class TrafficService:
 
     def routes_now(self, service_id: str) -> RoutesAre:
         """The condition that the routes of a service (canonical id) are still as this node has them now."""
-        return RoutesAre(service_id, self._node.registry.management.routing.checksum_of(service_id))
+        return RoutesAre(service_id, self._node.registry.traffic.routing.checksum_of(service_id))
 
     async def edit(
         self,
@@ -231,7 +231,7 @@ class TrafficService:
 
         async def attempt() -> int:
             async with self._editing_lock(call):
-                management = self._node.registry.management
+                management = self._node.registry.traffic
                 edits = bounded_edits(plan(management.routing))
                 call.describe = lambda: audit_details(edits, by)
                 expected = [self.routes_now(each) for each in services_of(edits, management)] if reads_rows else None
@@ -282,7 +282,7 @@ class TrafficService:
         expected: Sequence[RoutesAre] | None,
     ) -> int:
         command = Manage(bounded_edits(edits), by)
-        check_cost(command, self._node.registry.management)
+        check_cost(command, self._node.registry.traffic)
         return await self._commit(call, command, request, expected)
 
     async def pull_outs(self, service_id: str, scope: ServiceScope | None) -> list[Operations]:
@@ -295,7 +295,7 @@ class TrafficService:
         wanted = {"", service_id}
         if policy:
             wanted.update(f"{service_id}@{region}" for region in policy.regions)
-        found = registry.management.out_of_traffic()
+        found = registry.traffic.out_of_traffic()
         selected = [each for each in found if not service_id or canonical(each.target.service_id) in wanted]
         if scope is None or not selected:
             return selected
@@ -314,7 +314,7 @@ class TrafficService:
 
     def home_regions(self) -> tuple[str, ...]:
         """The regions of the cluster's members. An instance or target without a region counts as being in them."""
-        return self._node.registry.management.home_regions
+        return self._node.registry.traffic.home_regions
 
     def imported_from(self, service_id: str) -> str | None:
         """The region that a service id such as ``orders@eu`` names, if that region is imported."""

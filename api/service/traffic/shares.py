@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
 from artemis.api.service.traffic.availability import Availability
-from artemis.model import Record, canonical, is_available
+from artemis.model import Record, canonical, is_serving
 from artemis.traffic.model import Group, GroupKey, Link, RouteRule, Target, targets_of
 from artemis.traffic.routes import Route, Routes, fixed_weight, is_active, routes_of
 from artemis.traffic.routing import Routing
@@ -137,7 +137,7 @@ async def with_current_zones(routes: Routes, listed: Sequence[Record]) -> Routes
     zones = ZoneShares(canary)
     async for chunk in slices(listed, HEAVY_BATCH_SIZE):
         for record in chunk:
-            if is_available(instance := record.instance):
+            if is_serving(instance := record.instance):
                 zones.add(instance, is_failover=record.source == "failover")
     static = {instance_id for group in canary.groups for instance_id in group.instance_ids}
     for instance in routes.logical:

@@ -110,7 +110,7 @@ async def _similar_pull_out(registry: Registry, target: Target, scope: ServiceSc
 
     standing = {
         path(each): each
-        for each in registry.management.operations
+        for each in registry.traffic.operations
         if each.kind == target.kind and may_read(scope, each.service_id)
     }
     similar = await closest_name(path(target), standing)

@@ -23,7 +23,7 @@ import sys
 from artemis.api.programs.cli.launcher import main
 from artemis.api.jobs import supervisor
 sys.executable = sys.argv.pop(1)
-supervisor.TICK_SECONDS = 0.3
+supervisor.TICK_S = 0.3
 sys.exit(main())
 """
 

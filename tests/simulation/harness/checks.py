@@ -67,7 +67,7 @@ class ScriptedProcess:
                 self._schedule.finish(instruction.check_id, self._now_ms())
 
     def _tick(self):
-        self._process.call_later(worker.TICK_SECONDS, self._tick)
+        self._process.call_later(worker.TICK_S, self._tick)
         if not self.is_responsive:
             return
         for assignment in self._schedule.start_due(self._now_ms(), worker.STARTS_PER_TICK_MAX):
@@ -152,7 +152,7 @@ class CheckScenario:
 
     def check(self, number):
         registry = self.registry
-        checks = registry.health.checks_of(registry.find(_instance(number).key))
+        checks = registry.checks.checks_of(registry.find(_instance(number).key))
         return checks[0] if checks else None
 
     def verdicts(self, numbers):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import partial
 from random import Random
 
-from artemis.consensus.durability import RECENT_SYNCS_SECONDS
+from artemis.consensus.durability import RECENT_SYNCS_S
 from artemis.consensus.settings import Limits, Timing
 from artemis.outcomes import Refused
 from tests.simulation.harness.actions import Actions
@@ -22,7 +22,7 @@ from tests.simulation.harness.settings import FAULT_KINDS, Settings, log_uniform
 
 FAILOVERS = ("kill", "stop", "transfer")
 
-QUIET_SECONDS = RECENT_SYNCS_SECONDS
+QUIET_SECONDS = RECENT_SYNCS_S
 """Length of the quiet period: the longest time for which a node should remember a latency measurement."""
 
 TIMEOUT_MS = 8_000

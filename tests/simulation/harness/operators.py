@@ -106,7 +106,7 @@ class Visibility:
         if registry.sweep:
             return
         view = registry.whole_service(SERVICE)
-        table = registry.management
+        table = registry.traffic
         out = [held.target for held in table.operations.values()]
         if (group := table.routing.groups.get(BLUE)) is None or group.deleted:
             out = [target for target in out if target.kind != "group"]

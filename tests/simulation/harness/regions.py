@@ -304,7 +304,7 @@ class RegionsRun:
             stack.enter_context(patch.object(engine, "Registry", partial(Registry, limits)))
             stack.enter_context(patch.object(export, "PAGE_CHANGES_MAX", batch_changes))
             stack.enter_context(patch.object(changes, "RESYNC_BATCH_CHANGES", batch_changes))
-            stack.enter_context(patch.object(follower, "RESTORED_PAUSE_SECONDS", 3.0))
+            stack.enter_context(patch.object(follower, "RESTORED_PAUSE_S", 3.0))
             for region in self.regions:
                 stack.callback(lambda region=region: region.frontends.close())
                 region.cluster.start_all()

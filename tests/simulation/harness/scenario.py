@@ -32,7 +32,7 @@ ENDING_SECONDS = 3.0
 s.
 """
 
-POLL_SECONDS = 0.05
+POLL_S = 0.05
 """Polling interval while waiting for a condition."""
 
 EXPIRY_SLACK = 1.5
@@ -252,7 +252,7 @@ class Run:
             self._violate(f"applied more than once: {', '.join(twice[:5])}")
 
     def _require(self, condition: Callable[[], bool], otherwise: str) -> None:
-        if not self.world.run_until_true(condition, CALM_SECONDS_MAX, POLL_SECONDS):
+        if not self.world.run_until_true(condition, CALM_SECONDS_MAX, POLL_S):
             self._violate(f"{otherwise} (waited {CALM_SECONDS_MAX:.0f} s)")
 
     def _violate(self, text: str) -> None:

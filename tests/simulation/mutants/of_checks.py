@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from artemis.catalog.serving import Serving
 from artemis.checks import part, verdicts
-from artemis.checks.part import Health
+from artemis.checks.part import HealthChecks
 from artemis.checks.table import Timers
 from artemis.checks.verdicts import Verdicts
 from artemis.model import InstanceHealth, Record
@@ -30,13 +30,13 @@ def believe_one_member(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("P9", "health.part.Health._report", MODEL)
 def apply_stale_results(patch: pytest.MonkeyPatch) -> None:
-    guarded = Health._report
+    guarded = HealthChecks._report
 
     def careless(self, command, state):
         results = tuple(replace(each, step=self.table.by_id[each.id].step) for each in command.results)
         return guarded(self, replace(command, results=results), state)
 
-    patch.setattr(Health, "_report", careless)
+    patch.setattr(HealthChecks, "_report", careless)
 
 
 @mutant("P9", "model.InstanceHealth.hidden", MODEL)
@@ -66,13 +66,13 @@ def reset_verdicts_at_each_registration(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("P9", "health.part.Health.restore", MODEL)
 def lose_timers_in_a_snapshot(patch: pytest.MonkeyPatch) -> None:
-    guarded = Health.restore
+    guarded = HealthChecks.restore
 
     def forgetful(self, reader, state):
         guarded(self, reader, state)
         self._verdicts.timers = Timers()
 
-    patch.setattr(Health, "restore", forgetful)
+    patch.setattr(HealthChecks, "restore", forgetful)
 
 
 @mutant("P9", "model.Record.permanent", Named(TESTS + "test_a_permanent_instance_has_no_lease"))

@@ -11,7 +11,7 @@ from artemis.catalog.commands import InstanceIs
 from artemis.consul import migration, part, sweep
 from artemis.consul.index import NameIndex
 from artemis.consul.model import NameCount, NodeCheck, NodeCheckCount, NodeEntry
-from artemis.consul.part import Nodes
+from artemis.consul.part import ConsulNodes
 from artemis.state import RegistryState
 from tests.simulation.mutants.mutant import Named, mutant
 
@@ -65,13 +65,13 @@ def trust_that_a_node_has_no_such_check(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("P2", "nodes.part.Nodes.restore", REPEATED_CALL)
 def lose_departures_in_a_snapshot(patch: pytest.MonkeyPatch) -> None:
-    guarded = Nodes.restore
+    guarded = ConsulNodes.restore
 
     def forgetful(self, reader, state):
         guarded(self, reader, state)
         self.index.forget_departures()
 
-    patch.setattr(Nodes, "restore", forgetful)
+    patch.setattr(ConsulNodes, "restore", forgetful)
 
 
 @mutant("P2", "nodes.index.NameIndex.has_departed", REPEATED_CALL)
@@ -112,18 +112,18 @@ def let_any_token_report_to_a_node_check(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("P9", "nodes.part.Nodes._take_verdicts", MODEL)
 def keep_the_transitions_of_node_checks_from_the_node(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Nodes, "_take_verdicts", lambda self, state: None)
+    patch.setattr(ConsulNodes, "_take_verdicts", lambda self, state: None)
 
 
 @mutant("P6", "nodes.part.Nodes.freeze", MODEL)
 def lose_the_sweep_of_nodes_in_a_snapshot(patch: pytest.MonkeyPatch) -> None:
-    guarded = Nodes.restore
+    guarded = ConsulNodes.restore
 
     def forgetful(self, reader, state):
         guarded(self, reader, state)
         self.sweep.state.lease_ids.clear()
 
-    patch.setattr(Nodes, "restore", forgetful)
+    patch.setattr(ConsulNodes, "restore", forgetful)
 
 
 @mutant(

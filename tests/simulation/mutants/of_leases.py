@@ -165,7 +165,7 @@ def linger_for_as_long_as_the_first_proposal_allows(patch: pytest.MonkeyPatch) -
 
 @mutant("P4", "pacing.Pacer._propose", PATIENCE)
 def linger_beyond_the_patience_of_a_late_heartbeat(patch: pytest.MonkeyPatch) -> None:
-    rewrite(patch, Pacer._propose, "self._proposed_at + self._patience", "inf")
+    rewrite(patch, Pacer._propose, "self._proposed_at + self._max_delay", "inf")
 
 
 @mutant("P4", "pacing.Pacer._set_timer", PATIENCE)

@@ -17,7 +17,7 @@ from artemis.regions.failover import Failover
 from artemis.regions.ids import exported_key
 from artemis.regions.imports import Imports
 from artemis.state import RegistryState
-from artemis.traffic.part import Management
+from artemis.traffic.part import Traffic
 from tests.simulation.harness.regions import RegionSettings, RegionsRun
 from tests.simulation.mutants.mutant import Named, Seeds, mutant
 
@@ -147,9 +147,7 @@ def count_failover_records_towards_the_quota(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("R1", "management.part.Management.applies_to", MODEL)
 def pull_out_imports_with_local_machines(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(
-        Management, "applies_to", lambda self, target, key: "@" in key.service_id or "@" not in key.instance_id
-    )
+    patch.setattr(Traffic, "applies_to", lambda self, target, key: "@" in key.service_id or "@" not in key.instance_id)
 
 
 @mutant("R1", "copies.Copies.held_ids", MODEL)

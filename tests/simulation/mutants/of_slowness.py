@@ -42,7 +42,7 @@ def keep_replying_with_a_hung_disk(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("G6", "durability.Durability._is_hung", Named(SLOW + "a_slow_leader_stays_while_every_quorum_needs_it"))
 def take_a_slow_disk_for_a_hung_one(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(durability, "HUNG_SECONDS", 0.5)
+    patch.setattr(durability, "HUNG_S", 0.5)
 
 
 @mutant("G6", "leadership.Leadership._is_batch_overdue", TWO_SYNCS)
@@ -127,35 +127,39 @@ def yield_to_every_request(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Elections, "_yield_to", meek)
 
 
-def _slack_from(patch: pytest.MonkeyPatch, edit) -> None:
+def _extension_from(patch: pytest.MonkeyPatch, edit) -> None:
     """Make ``Pace`` compute its timeout extension from measurements altered by ``edit(is_own, measurements)``."""
-    guarded = Pace._slack
+    guarded = Pace._timeout_extension
 
-    def slack(self: Pace, estimate: Estimate) -> float:
+    def extension(self: Pace, estimate: Estimate) -> float:
         own = self.core.node_id
         return guarded(self, Estimate({name: edit(name == own, each) for name, each in estimate.members.items()}))
 
-    patch.setattr(Pace, "_slack", slack)
+    patch.setattr(Pace, "_timeout_extension", extension)
 
 
-@mutant("G6", "pace.Pace._slack", SHORT_OF_CPU)
+@mutant("G6", "pace.Pace._timeout_extension", SHORT_OF_CPU)
 def keep_the_timeouts_under_a_cpu_limit(patch: pytest.MonkeyPatch) -> None:
-    _slack_from(patch, lambda _is_own, each: replace(each, slack_ms=0))
+    _extension_from(patch, lambda _is_own, each: replace(each, timeout_extension_ms=0))
 
 
-@mutant("G6", "pace.Pace._slack", generated("pace: ", known=2))
+@mutant("G6", "pace.Pace._timeout_extension", generated("pace: ", known=2))
 def keep_the_timeouts_on_slow_links(patch: pytest.MonkeyPatch) -> None:
-    _slack_from(patch, lambda _is_own, each: replace(each, round_trips_ms={}))
+    _extension_from(patch, lambda _is_own, each: replace(each, round_trips_ms={}))
 
 
-@mutant("G6", "pace.Pace._slack", Named(SLOW + "a_fast_member_allows_for_the_slow_one_that_it_needs"))
+@mutant("G6", "pace.Pace._timeout_extension", Named(SLOW + "a_fast_member_allows_for_the_slow_one_that_it_needs"))
 def ignore_the_stalls_of_peers(patch: pytest.MonkeyPatch) -> None:
-    _slack_from(patch, lambda is_own, each: each if is_own else replace(each, slack_ms=0))
+    _extension_from(patch, lambda is_own, each: each if is_own else replace(each, timeout_extension_ms=0))
 
 
-@mutant("G6", "pace.Pace._slack", Named(SLOW + "fast_members_replace_a_leader_that_is_short_of_cpu"))
+@mutant("G6", "pace.Pace._timeout_extension", Named(SLOW + "fast_members_replace_a_leader_that_is_short_of_cpu"))
 def wait_for_the_slowest_member(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Pace, "_slack", lambda self, found: max(each.slack_ms for each in found.members.values()) / 1000)
+    patch.setattr(
+        Pace,
+        "_timeout_extension",
+        lambda self, found: max(each.timeout_extension_ms for each in found.members.values()) / 1000,
+    )
 
 
 @mutant("G6", "pace.ALLOWANCE_COMMITS", generated("pace: .*in time", known=9))
@@ -163,9 +167,9 @@ def keep_the_default_timeout_on_a_slow_quorum(patch: pytest.MonkeyPatch) -> None
     patch.setattr(pace, "ALLOWANCE_COMMITS", 0)
 
 
-@mutant("P7", "response_times.SILENT_SECONDS", Named(UNEVEN + "a_minority_with_slow_disks_refuses_writes_on_time"))
+@mutant("P7", "response_times.SILENT_S", Named(UNEVEN + "a_minority_with_slow_disks_refuses_writes_on_time"))
 def extend_timeouts_without_a_quorum(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(response_times, "SILENT_SECONDS", 60)
+    patch.setattr(response_times, "SILENT_S", 60)
 
 
 @mutant("P5", "pace.GRACE_COMMITS", generated("an abandoned lease is overdue"))
@@ -205,9 +209,9 @@ def take_an_outage_for_a_slow_link(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ResponseTimes, "on_pong", credulous)
 
 
-@mutant("G6", "timer.StallDetector.slack", Named(SLOW + "failover_is_fast_again_soon_after_a_slow_period"))
+@mutant("G6", "timer.StallDetector.timeout_extension", Named(SLOW + "failover_is_fast_again_soon_after_a_slow_period"))
 def remember_stalls_for_a_minute(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(timer, "RECENT_STALLS_SECONDS", 60)
+    patch.setattr(timer, "RECENT_STALLS_S", 60)
 
 
 @mutant("G6", "timer.Timer.after_stall", SHORT_OF_CPU)
@@ -233,4 +237,4 @@ def sync_a_deleted_segment(patch: pytest.MonkeyPatch) -> None:
     Named(SLOW + "a_slow_disk_deepens_the_pipeline_and_a_shortage_of_cpu_does_not"),
 )
 def deepen_the_pipeline_of_a_starved_leader(patch: pytest.MonkeyPatch) -> None:
-    rewrite(patch, Leadership._overdue_at.fget, "self.timer.stalls.slack(self.clock())", "0")
+    rewrite(patch, Leadership._overdue_at.fget, "self.timer.stalls.timeout_extension(self.clock())", "0")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from artemis.catalog.part import Catalog, InstanceLedger
 from artemis.catalog.services import ServiceIndex
 from artemis.checks.part import CheckLedger
-from artemis.consul.part import Nodes
+from artemis.consul.part import ConsulNodes
 from artemis.keys.part import KeyLedger, Keys
 from artemis.teams import part as teams
 from artemis.teams.accounts import Accounts
@@ -84,4 +84,4 @@ def charge_a_team_for_its_failover_records(patch):
 
 @mutant("P2", "nodes.part.Nodes._reserve_moves", MOVES)
 def reserve_no_room_for_a_longer_address(patch):
-    patch.setattr(Nodes, "_reserve_moves", lambda self, former, entry, state: None)
+    patch.setattr(ConsulNodes, "_reserve_moves", lambda self, former, entry, state: None)

@@ -17,7 +17,7 @@ from artemis.traffic import sweep
 from artemis.traffic.minimum import MinimumCheck
 from artemis.traffic.model import Target, targets_of
 from artemis.traffic.operations import OperationTable
-from artemis.traffic.part import Management
+from artemis.traffic.part import Traffic
 from artemis.traffic.sweep import Sweep
 from tests.simulation.mutants.mutant import Named, Seeds, faults, mutant, rewrite
 
@@ -53,7 +53,7 @@ def never_end_an_operation_by_itself(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("P6", "management.part.Management._in_effect", MODEL)
 def obey_operations_on_deleted_groups(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Management, "_in_effect", lambda self, target: True)
+    patch.setattr(Traffic, "_in_effect", lambda self, target: True)
 
 
 @mutant("P6", "services.ServiceView.records", MODEL)
@@ -72,7 +72,7 @@ def return_by_registering_again(patch: pytest.MonkeyPatch) -> None:
 
     def forgetful(self: Catalog, command: Any, state: State) -> Any:
         with pytest.MonkeyPatch.context() as meanwhile:
-            meanwhile.setattr(Management, "hiding", lambda self, instance, key: [])
+            meanwhile.setattr(Traffic, "hiding", lambda self, instance, key: [])
             return guarded(self, command, state)
 
     patch.setattr(Catalog, "_register", forgetful)
@@ -80,14 +80,14 @@ def return_by_registering_again(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("P8", "management.part.Management.freeze", MODEL)
 def leave_operations_out_of_snapshots(patch: pytest.MonkeyPatch) -> None:
-    guarded = Management.freeze
+    guarded = Traffic.freeze
 
-    def forgetful(self: Management, state: State) -> Section:
+    def forgetful(self: Traffic, state: State) -> Section:
         with pytest.MonkeyPatch.context() as meanwhile:
             meanwhile.setattr(self, "operations", OperationTable())
             return guarded(self, state)
 
-    patch.setattr(Management, "freeze", forgetful)
+    patch.setattr(Traffic, "freeze", forgetful)
 
 
 @mutant("P6", "catalog.part.Catalog.at_machine", MODEL)
@@ -107,13 +107,13 @@ def change_the_instances_of_a_machine_in_the_order_of_their_arrival(patch: pytes
 
 @mutant("P6", "management.part.Management._end", Seeds(OPERATED, "listed; out are"))
 def bring_back_without_looking_at_other_operations(patch: pytest.MonkeyPatch) -> None:
-    guarded = Management.hiding
+    guarded = Traffic.hiding
 
-    def careless(self: Management, instance: Any, key: Any) -> Any:
+    def careless(self: Traffic, instance: Any, key: Any) -> Any:
         found = list(guarded(self, instance, key))
         return found if len(found) != 2 else []
 
-    patch.setattr(Management, "hiding", careless)
+    patch.setattr(Traffic, "hiding", careless)
 
 
 @mutant("P8", "sweep.Sweep.freeze", SWEPT)
@@ -123,7 +123,7 @@ def leave_the_rest_of_a_sweep_out_of_snapshots(patch: pytest.MonkeyPatch) -> Non
 
 @mutant("P6", "management.part.Management._check_minimum", MINIMUM)
 def trust_the_forecast_of_the_minimum(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Management, "_check_minimum", lambda self, command, state: None)
+    patch.setattr(Traffic, "_check_minimum", lambda self, command, state: None)
 
 
 @mutant("P6", "minimum.MinimumCheck._gets_traffic", MINIMUM)

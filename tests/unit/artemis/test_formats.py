@@ -32,7 +32,7 @@ from artemis.consensus.transport.handshake_dialer import DialerHandshake
 from artemis.consensus.transport.local_identity import LocalIdentity
 from artemis.errors import DataDamaged
 from artemis.leases.protection import ProtectionSettings
-from artemis.model import Instance, NativeRegistration, encode_instance
+from artemis.model import ForeignRegistration, Instance, encode_instance
 from artemis.outcomes import Outcome
 from artemis.registry import Registry
 from artemis.traffic.edits import Edit, Manage, SetRetention
@@ -115,7 +115,7 @@ def filled(log_format: int = LOG_FORMAT) -> Registry:
     replica.propose(PutToken(example(Token)))
     if log_format >= 6:
         checks = CheckDefinition(type="tcp"), CheckDefinition(type="ttl", ttl_ms=9_000)
-        item = CheckedRegistration(instance(), 0, checks, example(NativeRegistration))
+        item = CheckedRegistration(instance(), 0, checks, example(ForeignRegistration))
         replica.propose(RegisterChecked((item,)))
         replica.propose(Report("n1", (CheckResult(1, 0, "fail", "status", 503),), alone=True))
     replica.step(5_000)

@@ -171,7 +171,7 @@ def test_node_discovery_does_not_hold_up_a_short_lease():
     client = Client(hang, NODES[:1], policy=RetryPolicy(budget_s=1.0))
     lease = client.own(1_000)
     with pytest.raises(ClusterUnavailable):
-        client.drive(client.core.factory.members(client.core.scheduler.slack_s(0.0)))
+        client.drive(client.core.factory.members(client.core.scheduler.time_left_s(0.0)))
     assert client.now <= lease.ttl_s / 2
 
 

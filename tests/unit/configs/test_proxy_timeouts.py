@@ -11,22 +11,22 @@ import tomllib
 import pytest
 
 from artemis.api.config.settings import HttpSettings
-from artemis.api.console.live import KEEPALIVE_SECONDS
+from artemis.api.console.live import KEEPALIVE_S
 from artemis.api.protocols.admin.export import WAIT_MS_MAX as EXPORT_WAIT_MS_MAX
-from artemis.api.server.socket_protocol import PING_SECONDS
+from artemis.api.server.socket_protocol import PING_S
 from artemis.checks.definitions import TIMEOUT_MS_MAX as PROBE_MS_MAX
 from artemis.client.discovery.watch_cursor import WAIT_S_MAX as CLIENT_WAIT_S_MAX
 from tests.support.paths import ROOT
 
 SETTINGS = HttpSettings()
 REQUEST_S = SETTINGS.request_timeout_ms_max / 1000
-CONSOLE_S = max(REQUEST_S + PROBE_MS_MAX / 1000, KEEPALIVE_SECONDS)  # "Probe now", and live updates
+CONSOLE_S = max(REQUEST_S + PROBE_MS_MAX / 1000, KEEPALIVE_S)  # "Probe now", and live updates
 ANY_CLIENT_S = max(
     CONSOLE_S,
     REQUEST_S + SETTINGS.watch_wait_ms_max / 1000,  # watches, locks and blocking queries may wait for a leader first
     REQUEST_S + EXPORT_WAIT_MS_MAX / 1000,
     CLIENT_WAIT_S_MAX,  # between the lines of a streamed watch
-    PING_SECONDS * 1.25,  # WebSockets, with jitter
+    PING_S * 1.25,  # WebSockets, with jitter
     600 * 17 / 16,  # Consul's own maximum with its jitter, which its clients allow for
 )
 

@@ -8,9 +8,9 @@ from artemis.commands import LOG_FORMAT
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.digests import (
     CHECKPOINTS_KEPT,
-    IDLE_REPORT_SECONDS,
-    MISMATCH_GRACE_SECONDS,
-    SERVING_SECONDS,
+    IDLE_REPORT_S,
+    MISMATCH_GRACE_S,
+    SERVING_S,
     MemoryScrub,
     StateDigests,
 )
@@ -80,7 +80,7 @@ def test_a_member_serves_while_it_reports_a_state_that_is_current_and_right() ->
     old = node.checkpoint()
     node.hears("n2", old)
     assert node.digests.serves("n2") is True
-    told = node.checkpoint(steps=int(SERVING_SECONDS) + 1)
+    told = node.checkpoint(steps=int(SERVING_S) + 1)
     assert node.digests.serves("n2") is None, "it has said nothing"
     node.hears("n2", old)
     assert node.digests.serves("n2") is False, "it lags"
@@ -100,7 +100,7 @@ def test_a_node_to_which_nothing_happens_reports_all_the_same() -> None:
     node = Node()
     for _ in range(10):
         node.digests.tick()
-        node.time += IDLE_REPORT_SECONDS / 5
+        node.time += IDLE_REPORT_S / 5
     assert [peer for peer, _ in node.sent] == ["n2", "n3"] * 2
 
 
@@ -146,7 +146,7 @@ def test_without_a_majority_a_difference_counts_after_a_while_and_until_it_is_de
     told = node.checkpoint()
     node.hears("n2", told, same=False)
     assert node.digests.reason() is None
-    node.time += MISMATCH_GRACE_SECONDS
+    node.time += MISMATCH_GRACE_S
     assert "no quorum agrees" in str(node.digests.reason())
     node.hears("n3", told)
     assert node.digests.reason() is None
@@ -154,7 +154,7 @@ def test_without_a_majority_a_difference_counts_after_a_while_and_until_it_is_de
     # A member that is known to be wrong raises no doubt any more, also while the third one is away.
     again = node.checkpoint()
     node.hears("n2", again, same=False)
-    node.time += MISMATCH_GRACE_SECONDS
+    node.time += MISMATCH_GRACE_S
     assert node.digests.reason() is None
 
 
@@ -170,7 +170,7 @@ def test_a_digest_of_another_format_is_not_compared() -> None:
     told = node.checkpoint()
     for peer in ("n2", "n3"):
         node.hears(peer, told, same=False, format=LOG_FORMAT + 1)
-    node.time += MISMATCH_GRACE_SECONDS
+    node.time += MISMATCH_GRACE_S
     assert node.digests.reason() is None
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from artemis.consensus.readiness import STUCK_SECONDS, ApplyMonitor
-from artemis.consensus.timer import LONG_STALL_SECONDS, STALL_NOT_READY_SECONDS, StallDetector
+from artemis.consensus.readiness import STUCK_S, ApplyMonitor
+from artemis.consensus.timer import LONG_STALL_S, STALL_NOT_READY_S, StallDetector
 
 
 def looked(watch: ApplyMonitor, begin: float, seconds: float, committed: int, applied: int) -> float:
@@ -16,7 +16,7 @@ def looked(watch: ApplyMonitor, begin: float, seconds: float, committed: int, ap
 
 def test_an_entry_that_is_not_applied_for_a_while_is_named() -> None:
     watch = ApplyMonitor()
-    now = looked(watch, 100.0, STUCK_SECONDS - 0.5, 8, 7)
+    now = looked(watch, 100.0, STUCK_S - 0.5, 8, 7)
     assert watch.reason(now) is None
     now = looked(watch, now, 1.0, 9, 7)
     assert "entry 8 is committed and has not been applied" in str(watch.reason(now))
@@ -38,15 +38,15 @@ def test_a_time_in_which_nobody_looked_does_not_count() -> None:
     watch.observe(100.0, 8, 7)
     watch.observe(160.0, 8, 7)
     assert watch.reason(160.0) is None
-    now = looked(watch, 160.0, STUCK_SECONDS + 0.2, 8, 7)
+    now = looked(watch, 160.0, STUCK_S + 0.2, 8, 7)
     assert watch.reason(now) is not None
 
 
 def test_a_long_stall_is_told_for_a_while_and_a_short_one_not() -> None:
     watch = StallDetector()
     assert watch.reason(0.0) is None
-    watch.ended(100.0, LONG_STALL_SECONDS * 0.9)
+    watch.ended(100.0, LONG_STALL_S * 0.9)
     assert watch.reason(100.0) is None
     watch.ended(200.0, 1.234)
     assert watch.reason(201.0) == "the event loop stalled for 1234 ms, 1 s ago"
-    assert watch.reason(200.0 + STALL_NOT_READY_SECONDS) is None
+    assert watch.reason(200.0 + STALL_NOT_READY_S) is None

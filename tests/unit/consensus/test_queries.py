@@ -4,7 +4,7 @@ import asyncio
 from functools import partial
 
 from artemis.consensus import messages
-from artemis.consensus.queries import PAUSE_SECONDS, PAYLOAD_BYTES_MAX, RUNNING_MAX, TIMEOUT_SECONDS, MemberQueries
+from artemis.consensus.queries import PAUSE_S, PAYLOAD_BYTES_MAX, RUNNING_MAX, TIMEOUT_S, MemberQueries
 from artemis.errors import Unavailable
 from tests.support.virtual_time import run
 
@@ -51,7 +51,7 @@ def test_a_burst_is_limited_in_rate_and_each_query_gets_its_own_reply():
         asker = Members(good=echo)["asker"]
         results = await asyncio.gather(*[asker.ask(["good"], b"%d" % n) for n in range(100)], return_exceptions=True)
         served = {number: each for number, each in enumerate(results) if not isinstance(each, Unavailable)}
-        assert RUNNING_MAX < len(served) <= RUNNING_MAX * (1 + TIMEOUT_SECONDS / PAUSE_SECONDS)
+        assert RUNNING_MAX < len(served) <= RUNNING_MAX * (1 + TIMEOUT_S / PAUSE_S)
         assert served == {number: {"good": b"%d" % number} for number in served}
         assert await asker.ask(["good"], b"later") == {"good": b"later"}
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from artemis.consensus.deadline import Deadline
-from artemis.consensus.reads import RESEND_SECONDS, ROUNDS_IN_FLIGHT_MAX, ReadBarriers, ReadIndexQueue
+from artemis.consensus.reads import RESEND_S, ROUNDS_IN_FLIGHT_MAX, ReadBarriers, ReadIndexQueue
 from artemis.errors import ArtemisError, Unavailable
 
 
@@ -49,9 +49,9 @@ def test_a_question_is_repeated_and_any_answer_to_it_counts() -> None:
     read_index.request(got.append)
     number = read_index.start(1, now=0.0)
     assert number is not None
-    assert read_index.due_for_resend(RESEND_SECONDS / 2) == []
-    assert read_index.due_for_resend(RESEND_SECONDS) == [number]
-    assert read_index.due_for_resend(RESEND_SECONDS) == [], "just asked"
+    assert read_index.due_for_resend(RESEND_S / 2) == []
+    assert read_index.due_for_resend(RESEND_S) == [number]
+    assert read_index.due_for_resend(RESEND_S) == [], "just asked"
     read_index.on_probe_reply("n2", number)
     assert got == [1]
     assert read_index.due_for_resend(9.0) == [], "answered"
@@ -62,7 +62,7 @@ def test_a_read_question_is_repeated_until_the_leader_answers_it() -> None:
     reads.join(Deadline(10.0), done.append)
     number = reads.start(0.0)
     assert number is not None
-    assert reads.due_for_resend(RESEND_SECONDS) == [number]
+    assert reads.due_for_resend(RESEND_S) == [number]
     reads.on_index(number, 7)
     assert reads.due_for_resend(1.0) == [], "it only waits for entry 7 now"
     reads.release(7)

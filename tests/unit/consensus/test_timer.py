@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from artemis.consensus.timer import LATE_SECONDS, PERIODS_MAX, STALL_GRACE_SECONDS, STALL_SECONDS, Timer
+from artemis.consensus.timer import LATE_S, PERIODS_MAX, STALL_GRACE_S, STALL_S, Timer
 
 PERIOD = 0.02
 
@@ -65,7 +65,7 @@ def test_it_ticks_just_behind_the_deadline() -> None:
     loop.run_until(100.05)
     assert loop.ticks == []
     loop.run_until(100.1)
-    assert loop.ticks == [pytest.approx(100.05 + LATE_SECONDS)]
+    assert loop.ticks == [pytest.approx(100.05 + LATE_S)]
     assert not loop.timer.is_set
 
 
@@ -93,16 +93,16 @@ def test_what_is_overdue_is_looked_at_once_per_period() -> None:
     loop = Loop()
     loop.timer.set(99.0)
     loop.run_until(100.1)
-    assert loop.ticks == [pytest.approx(100 + PERIOD, abs=2 * LATE_SECONDS)]
+    assert loop.ticks == [pytest.approx(100 + PERIOD, abs=2 * LATE_S)]
 
 
 def test_a_nearer_deadline_takes_the_place_of_the_one_that_is_set() -> None:
     loop = Loop()
     loop.timer.set(100.15)
     loop.timer.set_by(100.19)
-    assert [timer.at for timer in loop.open] == [pytest.approx(100.15 + LATE_SECONDS)]
+    assert [timer.at for timer in loop.open] == [pytest.approx(100.15 + LATE_S)]
     loop.timer.set_by(100.03)
-    assert [timer.at for timer in loop.open] == [pytest.approx(100.03 + LATE_SECONDS)]
+    assert [timer.at for timer in loop.open] == [pytest.approx(100.03 + LATE_S)]
     loop.run_until(101.0)
     assert len(loop.ticks) == 1
 
@@ -131,15 +131,15 @@ def test_a_stopped_timer_is_silent() -> None:
     assert loop.ticks == loop.steps == []
 
 
-@pytest.mark.parametrize(("late", "listens"), [(STALL_SECONDS * 0.9, False), (STALL_SECONDS * 1.1, True)])
+@pytest.mark.parametrize(("late", "listens"), [(STALL_S * 0.9, False), (STALL_S * 1.1, True)])
 def test_a_tick_that_is_much_too_late_means_that_the_process_was_stopped(late: float, listens: bool) -> None:
     loop = Loop()
     loop.timer.set(100.05)
-    loop.now = 100.05 + LATE_SECONDS + late
+    loop.now = 100.05 + LATE_S + late
     assert loop.timer.after_stall() is listens
-    loop.now += STALL_GRACE_SECONDS * 0.9
+    loop.now += STALL_GRACE_S * 0.9
     assert loop.timer.after_stall() is listens
-    loop.now += STALL_GRACE_SECONDS * 0.2
+    loop.now += STALL_GRACE_S * 0.2
     assert not loop.timer.after_stall(), "it listens for a moment only"
 
 
@@ -155,7 +155,7 @@ def test_a_request_has_its_deadline_and_a_tick_at_it() -> None:
     loop.timer.set(float("inf"))
     assert loop.timer.deadline(50).at == pytest.approx(100.05)
     loop.run_until(100.1)
-    assert loop.ticks == [pytest.approx(100.05 + LATE_SECONDS)]
+    assert loop.ticks == [pytest.approx(100.05 + LATE_S)]
 
 
 @pytest.mark.parametrize(
@@ -164,7 +164,7 @@ def test_a_request_has_its_deadline_and_a_tick_at_it() -> None:
 def test_only_a_process_that_keeps_stalling_is_starved(stalls, pause_s, is_starved):
     loop = Loop()
     for _ in range(stalls):
-        loop.timer.stalls.ended(loop.now, 2 * STALL_SECONDS)
+        loop.timer.stalls.ended(loop.now, 2 * STALL_S)
     loop.now += pause_s
     assert loop.timer.is_starved == is_starved
 

@@ -12,9 +12,9 @@ import pytest
 
 from artemis.api.config.settings import HttpSettings
 from artemis.consensus.lease_clock import STEP_MAX_MS
-from artemis.consensus.pace import FAST_SECONDS
+from artemis.consensus.pace import FAST_S
 from artemis.consensus.proposals import CLOCK_BEHIND_MS
-from artemis.consensus.readiness import BEHIND_SECONDS
+from artemis.consensus.readiness import BEHIND_S
 from artemis.consensus.settings import Timing
 from artemis.leases.protection import ProtectionSettings
 from artemis.leases.table import LEASE_STAMP_ERROR_MS
@@ -142,8 +142,8 @@ def test_numbers_are_those_of_the_code() -> None:
         f"back {limits.changes_max:,} changes",
         f"{limits.change_bytes_max // 2**20} MiB",
         f"{http.request_timeout_ms:,} ms unless",
-        f"older than {BEHIND_SECONDS} s",
-        f"less than {FAST_SECONDS * 1000:.0f} ms",
+        f"older than {BEHIND_S} s",
+        f"less than {FAST_S * 1000:.0f} ms",
         f"beyond {LEASE_STAMP_ERROR_MS} ms",
         f"{limits.evictions_max:,} leases that expire at once",
         f"{protection.leases_min} leases or more, and over {protection.share_percent} %",

@@ -89,7 +89,7 @@ class Copies:
 
     def write_of(self, key: Key, entry: Entry, digest: str) -> CatalogWrite:
         """Build the catalog write that creates the copy of ``entry``. Raises ``Unsupported``."""
-        instance, registration = entry.instance, decode(entry.native)
+        instance, registration = entry.instance, decode(entry.foreign)
         if key.service_id == "consul":
             raise Unsupported("Consul lists its own servers under this service name")
         if not _has_url(instance.service_id):

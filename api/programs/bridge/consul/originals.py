@@ -107,7 +107,7 @@ class Original:
 def original_of(row: HealthJson) -> Original:
     """Translate a service as if it had been registered through Artemis's Consul catalog API."""
     registration = Registration(_node_of(row.node), _service_of(row.service), tuple(_checks_of(row.checks or ())))
-    instance, native = instance_of(registration, row.service.id, None), registration.encode()
+    instance, foreign = instance_of(registration, row.service.id, None), registration.encode()
     reason = None
     if row.service.kind not in ("", "typical"):
         reason = "is a proxy or gateway of Connect, which Artemis does not support"
@@ -115,9 +115,9 @@ def original_of(row: HealthJson) -> Original:
         reason = "has no address that is a host name or an IP address"
     elif not 0 <= instance.port <= PORT_MAX:
         reason = f"has a port outside 0 to {PORT_MAX}"
-    elif native.size > REGISTRATION_BYTES_MAX:
+    elif foreign.size > REGISTRATION_BYTES_MAX:
         reason = f"is larger than {REGISTRATION_BYTES_MAX} bytes"
-    entry = Entry(instance, native) if reason is None else Entry(instance.replace(metadata=None))
+    entry = Entry(instance, foreign) if reason is None else Entry(instance.replace(metadata=None))
     return Original(entry, row.service.id, row.node.address, reason)
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from artemis.api.common.coordination import limits
 from artemis.api.common.text import counted, size_text
-from artemis.api.programs.cli.api_client import PatientReader, connect, need_leader, read, timeout_s
+from artemis.api.programs.cli.api_client import ReportReader, connect, need_leader, read, timeout_s
 from artemis.api.programs.cli.commands.kv_quotas import read_quotas
 from artemis.api.programs.cli.commands.kv_versions import hint_restore
 from artemis.api.programs.cli.options import options
@@ -176,7 +176,7 @@ def _list_from_each(keys: Sequence[str], limit: int, *, with_values: bool) -> It
     query: dict[str, str | int] = {"limit": limit, "values": str(with_values).lower(), "partial": "true"}
     query |= {"prefix": common_prefix(keys[0], keys[-1]), "consistency": "linearizable"}
     position, cursor = 0, ""
-    with PatientReader("/api/keys", timeout_s()) as reader:
+    with ReportReader("/api/keys", timeout_s()) as reader:
         while position < len(keys):
             query["after"] = max(cursor, _just_before(keys[position]))
             page = reader.get(query).content

@@ -21,7 +21,7 @@ DATA_DIR = "var/lib/artemis"
 HIDDEN_DIRS = ("home", "root", "run/user", "tmp", "var/tmp")
 """What ``ProtectHome`` and ``PrivateTmp`` hide from the service. Backups in a private /tmp would vanish with it."""
 USER = "artemis"
-BOOTSTRAP_SECONDS = 60
+BOOTSTRAP_S = 60
 """How long a one-member cluster may take to become ready."""
 
 
@@ -137,7 +137,7 @@ def _start_once_with(flags: Sequence[str]) -> None:
     finally:
         path.unlink()
     if "--bootstrap" in flags:
-        deadline = time.monotonic() + BOOTSTRAP_SECONDS
+        deadline = time.monotonic() + BOOTSTRAP_S
         while not (run("systemctl", "show", "--property=StatusText", "artemis") or "").startswith("StatusText=ready"):
             if time.monotonic() > deadline:
                 raise CommandError("the member is not ready: see systemctl status artemis")

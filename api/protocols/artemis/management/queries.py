@@ -26,9 +26,9 @@ from artemis.api.protocols.artemis.management.rows import (
 from artemis.api.protocols.dialects.lenient_json import JsonObject
 from artemis.model import canonical
 from artemis.traffic.model import Group, LogKind, Target, TargetKind
-from artemis.traffic.part import Management
+from artemis.traffic.part import Traffic
 
-Rows = Callable[[JsonObject, Management], Iterable[Row | None]]
+Rows = Callable[[JsonObject, Traffic], Iterable[Row | None]]
 """Returns the rows of a list in id order, with None for each row to skip. The rows are consumed across event-loop
 iterations, while the state may change, so the function must iterate over a copy."""
 
@@ -39,7 +39,7 @@ class ValueQuery(NamedTuple):
     path: str
     field: str
     """Name of the value in the response."""
-    value: Callable[[JsonObject, Management], object]
+    value: Callable[[JsonObject, Traffic], object]
     otherwise: object = None
     """The value in error responses."""
 
@@ -67,7 +67,7 @@ def _target(kind: TargetKind, body: JsonObject) -> Target | None:
     return Target(kind, **{attribute: text(key, part) for part, attribute in parts.items()}).canonical
 
 
-def _operations_of(kind: TargetKind, body: JsonObject, management: Management) -> Row | None:
+def _operations_of(kind: TargetKind, body: JsonObject, management: Traffic) -> Row | None:
     target = _target(kind, body)
     if target is None:
         raise Rejected(f"request.{KEYS[kind][0]} is null")
@@ -76,7 +76,7 @@ def _operations_of(kind: TargetKind, body: JsonObject, management: Management) -
 
 
 def _operations(
-    kind: TargetKind, compared: Callable[[str], str], body: JsonObject, management: Management
+    kind: TargetKind, compared: Callable[[str], str], body: JsonObject, management: Traffic
 ) -> Iterable[Row | None]:
     """The operations on all targets of one kind, filtered by the key parts that the request names."""
     wanted = [(attribute, compared(text(body, part))) for part, attribute in KEYS[kind][1].items() if text(body, part)]
@@ -89,7 +89,7 @@ def _operations(
     )
 
 
-def _instance_down(body: JsonObject, management: Management) -> bool:
+def _instance_down(body: JsonObject, management: Traffic) -> bool:
     sent = body.child("instance")
     if sent is None:
         raise Rejected("request.instance is null")
@@ -97,34 +97,34 @@ def _instance_down(body: JsonObject, management: Management) -> bool:
     return management.hides(named, named.key)
 
 
-def _server_down(body: JsonObject, management: Management) -> bool:
+def _server_down(body: JsonObject, management: Traffic) -> bool:
     target = _target("server", body)
     if target is None:
         raise Rejected("request.serverKey null")
     return bool(management.operations_on(target))
 
 
-def _zone_down(body: JsonObject, management: Management) -> bool:
+def _zone_down(body: JsonObject, management: Traffic) -> bool:
     target = _target("zone", body)
     return target is not None and bool(management.operations_on(target))
 
 
-def _group(body: JsonObject, management: Management) -> Group | None:
+def _group(body: JsonObject, management: Traffic) -> Group | None:
     group_id = integer(body, "groupId")
     return next((group for group in management.routing.groups.values() if group.id == group_id), None)
 
 
-def _group_tags(body: JsonObject, management: Management) -> Row | None:
+def _group_tags(body: JsonObject, management: Traffic) -> Row | None:
     group = _group(body, management)
     return None if group is None else tags_row(group)
 
 
-def _group_operations(body: JsonObject, management: Management) -> Row | None:
+def _group_operations(body: JsonObject, management: Traffic) -> Row | None:
     group = _group(body, management)
     return None if group is None else _with_operations(group, management)
 
 
-def _with_operations(group: Group, management: Management) -> Row | None:
+def _with_operations(group: Group, management: Traffic) -> Row | None:
     return group_operations_row(group, management.operations.get(group.key.canonical.target))
 
 
@@ -132,31 +132,31 @@ def _groups(shown: Callable[[Group], Row | None]) -> Rows:
     return lambda _, management: map(shown, list(management.routing.groups.values()))
 
 
-def _all_group_operations(_: JsonObject, management: Management) -> Iterable[Row | None]:
+def _all_group_operations(_: JsonObject, management: Traffic) -> Iterable[Row | None]:
     return [_with_operations(group, management) for group in management.routing.groups.values()]
 
 
-def _members(_: JsonObject, management: Management) -> Iterable[Row]:
+def _members(_: JsonObject, management: Traffic) -> Iterable[Row]:
     return merge(*map(member_rows, management.routing.groups.values()), key=itemgetter("id"))
 
 
-def _rules(_: JsonObject, management: Management) -> Iterable[Row | None]:
+def _rules(_: JsonObject, management: Traffic) -> Iterable[Row | None]:
     return map(rule_row, list(management.routing.rules.values()))
 
 
-def _links(_: JsonObject, management: Management) -> Iterable[Row]:
+def _links(_: JsonObject, management: Traffic) -> Iterable[Row]:
     ids = {key: group.id for key, group in management.routing.groups.items()}
     return merge(
         *(link_rows(rule, ids) for rule in management.routing.rules.values()), key=itemgetter("routeRuleGroupId")
     )
 
 
-def _logical(_: JsonObject, management: Management) -> Iterable[Row]:
+def _logical(_: JsonObject, management: Traffic) -> Iterable[Row]:
     return map(logical_row, list(management.routing.logical.values()))
 
 
 def _log(name: LogKind, *filters: str) -> ListQuery:
-    def rows(_: JsonObject, management: Management) -> Iterable[Row | None]:
+    def rows(_: JsonObject, management: Traffic) -> Iterable[Row | None]:
         return (log_row(row, name) for row in management.log.rows())
 
     return ListQuery(f"log/{name}-logs", "logs", rows, (*filters, "operation", "operatorId"), limited_as="get-logs")

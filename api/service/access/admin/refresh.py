@@ -14,7 +14,7 @@ from typing import Final
 
 from artemis.access.issuers import Issuer, KeySource, SetIssuerKeys
 from artemis.api.load.grid import periodic_delay
-from artemis.api.load.processes import CALL_SECONDS, Processes
+from artemis.api.load.processes import CALL_S, Processes
 from artemis.api.service.access.admin.provider import FetchError, fetch_keys
 from artemis.api.service.access.unknown_keys import FetchCounts
 from artemis.api.service.replicated_registry import JOB_EXTENSION_MS_MAX, ReplicatedRegistry
@@ -55,9 +55,7 @@ class KeyRefresher:
         """By the name of the issuer."""
         self._requests: dict[str, asyncio.Future[FetchCounts | None]] = {}
         """The pending on-demand fetch for each issuer URL, which all requests of this process share."""
-        self._demand_in_consensus = processes.in_consensus(
-            "refresh-keys", self._on_demand, FETCH_TIMEOUT_S + CALL_SECONDS
-        )
+        self._demand_in_consensus = processes.in_consensus("refresh-keys", self._on_demand, FETCH_TIMEOUT_S + CALL_S)
 
     def request(self, url: str) -> asyncio.Future[FetchCounts | None]:
         """Fetch the keys of the issuers with this URL, if the rate allows it. The future ends with the attempt."""

@@ -156,7 +156,7 @@ class OverloadRun:
 
     def _recover(self) -> None:
         seconds = RECOVERY_S_MAX
-        if any(engine.state.registry.health.protection.active for engine in self.cluster.engines()):
+        if any(engine.state.registry.checks.protection.active for engine in self.cluster.engines()):
             seconds = WINDOW_MS_MIN // 1000 + 15  # self-preservation ends only after a window without mass failure
         self._begin(Phase(seconds))
         for _ in range(seconds // TRACE_S):

@@ -14,7 +14,7 @@ from artemis.api.common.access.jwks import parse_jwks
 from artemis.api.config.settings import AccessSettings
 from artemis.api.load.queue import ITEMS_PER_STEP, ITERATION_S, Account
 from artemis.api.service.access.authenticator import digest_of
-from artemis.api.service.pacing import BEAT_MS, GROUP_INTERVAL_MS, LEAD_MS, PATIENCE_S_MAX
+from artemis.api.service.pacing import BEAT_MS, DELAY_S_MAX, GROUP_INTERVAL_MS, LEAD_MS
 from artemis.model import key_of
 from benchmarks.eureka_load import registration
 from tests.support.identity import jwk, sign
@@ -36,9 +36,9 @@ async def test_repeats_share_one_command_and_need_no_handler():
     cycles = [connection.cycle for connection in connections]
     for name, connection in zip(names, connections, strict=True):
         connection.data_received(heartbeat(name))
-        await asyncio.sleep(PATIENCE_S_MAX / 2 / len(names))
+        await asyncio.sleep(DELAY_S_MAX / 2 / len(names))
     assert not any(map(responses, connections))
-    await asyncio.sleep(PATIENCE_S_MAX / 2)
+    await asyncio.sleep(DELAY_S_MAX / 2)
     assert [responses(connection) for connection in connections] == [1] * len(names)
     assert [len(command.lease_ids) for command in server.node.proposed] == [len(names)]
     assert [connection.cycle for connection in connections] == cycles
@@ -156,9 +156,9 @@ async def test_a_request_that_cannot_wait_is_answered_at_once(case):
     await server.begin_period()
     if case == "not idle":
         connection.data_received(heartbeat("a"))
-        await asyncio.sleep(PATIENCE_S_MAX)
+        await asyncio.sleep(DELAY_S_MAX)
     if case == "quiet node":
-        await asyncio.sleep(PATIENCE_S_MAX)
+        await asyncio.sleep(DELAY_S_MAX)
     response = await server.send(connection, LOOKUP if case == "other request" else heartbeat("a"))
     assert (responses(connection), b'"instanceId":"a"' in response or b'"instance_id":"a"' in response) == (
         1,
@@ -191,7 +191,7 @@ async def test_a_waiting_heartbeat_gets_its_response(event, is_registered):
         server.connections.remove(gone)
     await asyncio.sleep(0.01)
     assert (responses(connection), connection.transport.is_closing()) == (0, False)
-    await asyncio.sleep(PATIENCE_S_MAX)
+    await asyncio.sleep(DELAY_S_MAX)
     first, *later = connection.transport.written.split(b"HTTP/1.1 200")[1:]
     assert (b"data-not-found" not in first, len(later)) == (is_registered, event == "pipelined request")
     assert connection.transport.is_closing() == (event in ("half-close", "shutdown"))

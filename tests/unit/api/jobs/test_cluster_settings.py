@@ -97,7 +97,7 @@ def test_a_reload_stores_what_it_changes_and_a_default_only_if_it_is_written(tmp
 
 
 def test_members_that_start_together_keep_each_others_settings(tmp_path, monkeypatch):
-    monkeypatch.setattr(cluster_settings, "POLL_SECONDS", 0.02)
+    monkeypatch.setattr(cluster_settings, "POLL_S", 0.02)
     sockets = {name: socket.socket() for name in ("n1", "n2")}
     for name, each in sockets.items():
         each.bind(("127.0.0.1", 0))

@@ -25,7 +25,7 @@ def test_every_kind_of_failure_is_retried_with_a_backoff_that_a_stable_run_reset
         delays.append(seconds)
 
     monkeypatch.setattr(supervisor.asyncio, "sleep", sleep)
-    monkeypatch.setattr(supervisor, "STABLE_SECONDS", 0)
+    monkeypatch.setattr(supervisor, "STABLE_S", 0)
     with pytest.raises(asyncio.CancelledError):
         asyncio.run(child.supervise(session))
     assert delays == [0.25, 0.5, 1, 2, 4, 8, 10, 10, 0.25, 0.25]

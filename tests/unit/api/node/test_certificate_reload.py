@@ -165,7 +165,7 @@ def test_an_expired_certificate_is_replaced_but_only_by_a_good_one(tmp_path):
 
 
 def test_the_file_watch_applies_the_same_checks(tmp_path, monkeypatch):
-    monkeypatch.setattr(reload_module, "CERTIFICATE_POLL_SECONDS", 0.01)
+    monkeypatch.setattr(reload_module, "CERTIFICATE_POLL_S", 0.01)
     member = Member(tmp_path)
     before = member.certificates.current
     member.install(CA.issue("n2", [HOST]))

@@ -8,7 +8,7 @@ import pytest
 
 from artemis.api.protocols.common.targets import SkippedInstances
 from artemis.api.service.discovery.routing import EMPTY_TABLE
-from artemis.model import Instance, is_available
+from artemis.model import Instance, is_serving
 from tests.support.replica import record
 
 
@@ -64,7 +64,7 @@ def test_tags_come_from_the_metadata() -> None:
 
 @pytest.mark.parametrize(("status", "healthy"), [(None, True), ("", True), ("UP", True), ("down", False)])
 def test_an_instance_is_healthy_unless_its_status_says_otherwise(status: str | None, healthy: bool) -> None:
-    assert is_available(Instance(service_id="s", instance_id="i", status=status)) is healthy
+    assert is_serving(Instance(service_id="s", instance_id="i", status=status)) is healthy
 
 
 def test_an_instance_that_is_left_out_is_counted_and_named_once(caplog: pytest.LogCaptureFixture) -> None:

@@ -105,7 +105,7 @@ def test_a_burst_that_the_node_can_take_is_served_whole():
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems report silent connections at once")
 def test_a_connection_is_admitted_with_its_request_and_not_before(monkeypatch):
-    monkeypatch.setattr(acceptor, "SILENT_SECONDS", 600)
+    monkeypatch.setattr(acceptor, "SILENT_S", 600)
     server = Server(1.0)
 
     async def story():

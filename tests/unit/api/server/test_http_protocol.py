@@ -373,7 +373,7 @@ def test_a_connection_that_is_lost_leaves_no_timer() -> None:
 
 @pytest.mark.parametrize("closing", [False, True])
 def test_an_answer_of_which_nothing_is_read_is_given_up(monkeypatch: pytest.MonkeyPatch, closing: bool) -> None:
-    monkeypatch.setattr(slow_clients, "RECEIVE_SECONDS", 0.01)
+    monkeypatch.setattr(slow_clients, "RECEIVE_S", 0.01)
 
     async def story(scene: Scene) -> None:
         scene.sent(b"GET /x HTTP/1.1\r\n\r\n", PIECE)

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from artemis.api.load.meter import INTERVAL_S, QUIET_INTERVAL_S
-from artemis.api.server.request_age import GAP_SECONDS, RequestAgeTracker
+from artemis.api.server.request_age import GAP_S, RequestAgeTracker
 from artemis.api.service.context import Deadline
 from artemis.errors import Unavailable
 from tests.support.loopback import LoopbackCluster
@@ -90,7 +90,7 @@ def test_no_request_is_older_than_its_age(story, interval_s) -> None:
         loop.turn((0.0, 0.0, 0.001), [])
     for pause, arriving in story:
         loop.turn(pause, arriving)
-    assert all(named >= real - GAP_SECONDS - 1e-6 for real, named in loop.ages)
+    assert all(named >= real - GAP_S - 1e-6 for real, named in loop.ages)
 
 
 def test_requests_of_a_loop_that_runs_are_new() -> None:
@@ -140,7 +140,7 @@ def test_a_request_that_began_before_a_stall_is_as_old_as_the_stall() -> None:
     loop.turn((20.0, 0.0, 0.001), [])
     for _ in range(200):
         loop.turn((0.0, 0.0, 0.001), [])
-    assert loop.age_tracker.elapsed(gaps)() == pytest.approx(20.0, abs=GAP_SECONDS)
+    assert loop.age_tracker.elapsed(gaps)() == pytest.approx(20.0, abs=GAP_S)
     assert loop.age_tracker.elapsed(loop.age_tracker.gaps)() == 0.0
 
 

@@ -233,7 +233,7 @@ def test_handlers_find_the_socket_in_their_scope_and_send_whole_frames() -> None
 
 
 def test_one_that_fails_says_why_and_is_cut_when_its_client_does_not_end_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(socket_protocol, "CLOSE_SECONDS", -0.4)  # the timer adds half a second
+    monkeypatch.setattr(socket_protocol, "CLOSE_S", -0.4)  # the timer adds half a second
 
     async def story(scene: Scene) -> None:
         scene.protocol.fail(1013, "too slow")
@@ -261,7 +261,7 @@ def test_one_whose_client_closed_it_can_fail_no_more() -> None:
 
 
 def test_one_of_a_node_that_stops_is_told_to_connect_again_and_cut(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(socket_protocol, "CLOSE_SECONDS", -0.4)
+    monkeypatch.setattr(socket_protocol, "CLOSE_S", -0.4)
 
     async def story(scene: Scene) -> None:
         scene.protocol.shutdown()
@@ -323,9 +323,9 @@ def test_sockets_opened_together_are_not_pinged_together() -> None:
         return sorted(times)
 
     times = asyncio.run(look())
-    assert times[0] > 0.7 * socket_protocol.PING_SECONDS
-    assert times[-1] < 1.3 * socket_protocol.PING_SECONDS
-    assert times[-1] - times[0] > 0.2 * socket_protocol.PING_SECONDS
+    assert times[0] > 0.7 * socket_protocol.PING_S
+    assert times[-1] < 1.3 * socket_protocol.PING_S
+    assert times[-1] - times[0] > 0.2 * socket_protocol.PING_S
 
 
 def test_thousands_of_frames_at_once_are_parsed_in_parts_and_nothing_is_read_meanwhile(monkeypatch):

@@ -19,7 +19,7 @@ from artemis.checks.commands import Report
 from artemis.checks.definitions import NAME_CHARACTERS_MAX
 from artemis.consensus.settings import Limits
 from artemis.errors import InvalidInput, RequestIdReused
-from artemis.model import Instance, NativeRegistration
+from artemis.model import ForeignRegistration, Instance
 from tests.support.loopback import LoopbackCluster
 from tests.support.service_layer import KEY, POLICY, call, layer_of, listed, spec
 
@@ -29,7 +29,7 @@ NETWORKS = CheckSettings(networks=("10.0.0.0/8",))
 INSTANCE = Instance(region_id="lab", service_id="orders", instance_id="i1", ip="10.0.0.9", port=80)
 TCP = CheckSpec(type="tcp")
 TTL = CheckSpec(type="ttl", name="beat", ttl_ms=5_000)
-NATIVE = NativeRegistration("eureka", b"{}")
+NATIVE = ForeignRegistration("eureka", b"{}")
 
 
 @pytest.fixture
@@ -56,7 +56,7 @@ async def register(layer, principal=None, policy=POLICY, **fields):
 
 
 def names(node):
-    return [check.name for check in node.registry.health.definitions_of(node.registry.find(KEY))]
+    return [check.name for check in node.registry.checks.definitions_of(node.registry.find(KEY))]
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ async def test_an_update_keeps_checks_and_follows_the_metadata(node, layer):
         step = layer.registration.update_step(call(), node.registry.find(KEY), edited, NATIVE)
         await node.propose(step, timeout_ms=1_000)
         record = node.registry.find(KEY)
-        assert (names(node), record.native, record.permanent) == (expected, NATIVE, True)
+        assert (names(node), record.foreign, record.permanent) == (expected, NATIVE, True)
 
 
 async def test_ttl_reports_share_a_command(node, layer):

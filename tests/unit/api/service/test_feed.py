@@ -14,7 +14,7 @@ from artemis.api.load.limits import LimitReached, ResourceLimits
 from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES
 from artemis.api.service.discovery import feed as feed_module
 from artemis.api.service.discovery.feed import Behind, ChangeBatch, ChangeFeed, Subscription
-from artemis.api.service.waiters import TIMER_SECONDS
+from artemis.api.service.waiters import TIMER_S
 from artemis.changes import LOCAL, Change
 from artemis.model import canonical
 from artemis.part import StateLimits
@@ -339,7 +339,7 @@ def test_a_bookmark_comes_when_its_own_time_is_over(earlier_wait_s: float | None
             began = time.monotonic()
             bookmark, _ = await asyncio.gather(reader.next(wait_s=0.1), scene.register("b"))
             assert bookmark == ChangeBatch((), 2)
-            assert time.monotonic() - began >= 0.1 - TIMER_SECONDS
+            assert time.monotonic() - began >= 0.1 - TIMER_S
 
     play(story)
 

@@ -48,7 +48,7 @@ async def one_second(member):
 
 async def test_steady_changes_are_written_every_ten_seconds_and_the_disk_is_checked_every_second(member, monkeypatch):
     checks = []
-    monkeypatch.setattr(member.store, "give_way", lambda: checks.append(member.seconds))
+    monkeypatch.setattr(member.store, "free_disk_space", lambda: checks.append(member.seconds))
     written_at = []
     for _ in range(30):
         change(member)

@@ -232,14 +232,14 @@ async def test_recording_resumes_after_any_of_its_files_is_deleted(member, monke
 
 async def test_a_hanging_disk_delays_a_read_only_briefly_and_loses_nothing(member, monkeypatch):
     await outage(member, "orders")
-    member.set_patience(0.01)
+    member.set_timeout(0.01)
     released, add_events = threading.Event(), member.store.add_events
     monkeypatch.setattr(member.store, "add_events", lambda rows: released.wait(60) and add_events(rows))
     apply(member, Unregister((at("lab", "orders").key,)))
     page = await member.page("orders")
     assert (page.problem, [row.event.serving for row in page.rows]) == ("its database is behind", [None, 1, 0, 1])
 
-    member.set_patience(None)
+    member.set_timeout(None)
     released.set()
     page = await member.page("orders")
     assert (page.problem, page.gaps, [row.event.serving for row in page.rows]) == (None, [], [0, 1, 0, 1])

@@ -52,7 +52,7 @@ def test_a_service_is_lost_while_the_ttl_checks_of_all_its_instances_are_expired
     assert lost(replica) == []
     replica.propose(unregister(first, second))
     assert lost(replica) == []
-    assert not replica.registry.health.census.expired
+    assert not replica.registry.checks.census.expired
 
 
 def start(replica, kind, *instances):

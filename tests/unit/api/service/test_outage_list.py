@@ -276,7 +276,7 @@ async def test_a_restore_lists_each_outage_once(member, tmp_path):
 async def test_a_database_that_is_behind_shows_no_ended_period_as_open(member, monkeypatch):
     register(member, "returns", "stays", status="down")
     await member.sync()
-    member.set_patience(0.01)
+    member.set_timeout(0.01)
     released, add_events = threading.Event(), member.store.add_events
     monkeypatch.setattr(member.store, "add_events", lambda rows: released.wait(60) and add_events(rows))
     register(member, "returns")
@@ -284,7 +284,7 @@ async def test_a_database_that_is_behind_shows_no_ended_period_as_open(member, m
     assert page.problem == "its database is behind"
     assert {each.service_id: each.is_end_unknown for each in page.outages} == {"returns": True, "stays": False}
 
-    member.set_patience(None)
+    member.set_timeout(None)
     released.set()
     page = await member.outage_page(service_id="returns")
     assert (page.problem, page.gaps, page.outages[0].is_end_unknown) == (None, [], False)

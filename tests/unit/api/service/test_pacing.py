@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from artemis.api.load.queue import ITEMS_PER_STEP
 from artemis.api.service.context import Deadline
-from artemis.api.service.pacing import BEAT_MS, GROUP_INTERVAL_MS, LEAD_MS, LINGER_S, PATIENCE_S_MAX
+from artemis.api.service.pacing import BEAT_MS, DELAY_S_MAX, GROUP_INTERVAL_MS, LEAD_MS, LINGER_S
 from artemis.api.service.registration.renewals import RenewalBatcher
 from artemis.catalog.commands import Register, Registration
 from artemis.model import key_of
@@ -86,7 +86,7 @@ def test_a_fleet_needs_a_few_commands_per_second(timeouts_ms):
     fleet = Fleet()
     run(story())
     assert fleet.commits <= (4_000 / BEAT_MS + 3) * len(timeouts_ms)
-    assert max(fleet.delays) <= PATIENCE_S_MAX + 2 * COMMIT_S
+    assert max(fleet.delays) <= DELAY_S_MAX + 2 * COMMIT_S
 
 
 def test_a_lone_client_is_not_delayed():
@@ -127,7 +127,7 @@ def test_the_delay_is_a_small_part_of_the_idle_time_and_of_the_timeout(heartbeat
 
     fleet = Fleet(cycle(clock_errors_ms).__next__)  # the wall clock may jump at any time
     for delay, (_, idle_s, timeout_ms) in zip(run(story()), heartbeats, strict=True):
-        assert delay <= max(min(idle_s / 10, timeout_ms / 4_000, PATIENCE_S_MAX), 0.01) + 2 * COMMIT_S
+        assert delay <= max(min(idle_s / 10, timeout_ms / 4_000, DELAY_S_MAX), 0.01) + 2 * COMMIT_S
 
 
 @pytest.mark.sample(1)

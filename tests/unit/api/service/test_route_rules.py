@@ -270,7 +270,7 @@ def test_a_delete_by_value_spares_a_tag_that_has_changed_in_between() -> None:
     before_next_proposal(lab, "/api/management/group/update-group-tags.json", tagged("bob"))
     response = lab.api.post("/api/management/group/delete-group-tags.json", {"groupId": 1, "value": "ann"})
     assert response.json()["responseStatus"]["status"] == "success"
-    (group,) = lab.cluster["n1"].registry.management.routing.groups.values()
+    (group,) = lab.cluster["n1"].registry.traffic.routing.groups.values()
     assert group.tags == {"owner": "bob"}
 
 

@@ -20,7 +20,7 @@ from artemis.api.service.validation import WritePolicy
 from artemis.api.service.writes.commit import commit, optimistic, update
 from artemis.catalog.commands import InstanceIs, Register, Registration, Renew
 from artemis.errors import RequestIdReused, Unavailable
-from artemis.model import Instance, is_available
+from artemis.model import Instance, is_serving
 from artemis.outcomes import Transacted
 from artemis.traffic.model import Target
 from tests.support.loopback import LoopbackCluster
@@ -167,17 +167,16 @@ async def test_a_pull_out_shows_in_lookups_watches_and_reports():
 
 
 @pytest.mark.parametrize(
-    ("status", "flags", "available"),
+    ("status", "flags", "serves"),
     [
         (None, {}, True),
         ("UP", {}, True),
         ("starting", {}, False),
         ("up", {"pulled_out": True}, False),
-        ("up", {"silent": True}, False),
     ],
 )
-def test_availability(status, flags, available):
-    assert is_available(Instance(service_id="s", instance_id="i", status=status), **flags) is available
+def test_whether_an_instance_serves(status, flags, serves):
+    assert is_serving(Instance(service_id="s", instance_id="i", status=status), **flags) is serves
 
 
 async def test_other_tasks_run_between_slices():

@@ -55,12 +55,12 @@ def test_actors_survive_snapshots_and_backups():
     assert snapshot.decode(frozen_bytes(registry)).history() == registry.history()
     restored = backup.decode(b"".join(backup.encode(backup.Label("lab", "n1", "0.6.0", 1), registry.freeze()))).registry
     restored.start_new_cluster(1)
-    assert restored.tombstones.by_key[instance().key].actor == restored.management.log.rows()[0].by.actor == ANN
+    assert restored.tombstones.by_key[instance().key].actor == restored.traffic.log.rows()[0].by.actor == ANN
 
 
 def test_actors_count_towards_the_bounds():
     def sizes(state):
-        stores = state.tombstones, state.management, state.management.log, state.keys.changes, state.sessions.events
+        stores = state.tombstones, state.traffic, state.traffic.log, state.keys.changes, state.sessions.events
         return [each.size_bytes for each in stores]
 
     assert all(more > less + 510 for more, less in zip(sizes(filled(ANN)), sizes(filled(None)), strict=True))
@@ -76,7 +76,7 @@ def test_an_entry_keeps_its_writes_and_expiries_apart():
     apply(registry, *writes, clock_ms=5_000)
     changes = [(each.service_id, each.actor) for each in registry.history()[1:]]
     assert changes == [("a", ANN), ("b", None), ("c", BOB), ("brief", None)]
-    assert [row.by.actor for row in registry.management.log.rows()] == [ANN, None]
+    assert [row.by.actor for row in registry.traffic.log.rows()] == [ANN, None]
 
 
 def test_a_waiter_is_not_granted_in_the_name_of_a_later_one():

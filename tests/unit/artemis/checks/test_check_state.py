@@ -1,4 +1,4 @@
-"""Health checks, permanent instances and native registrations in the replicated state."""
+"""Health checks, permanent instances and foreign registrations in the replicated state."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from artemis.checks.commands import CheckedRegistration, CheckResult, RegisterCh
 from artemis.cluster import backup
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
-from artemis.model import NativeRegistration, encode_instance
+from artemis.model import ForeignRegistration, encode_instance
 from artemis.outcomes import Refused, Registered, Renewed
 from artemis.traffic.edits import Begin, End, Manage
 from artemis.traffic.model import Author, Target
@@ -21,7 +21,7 @@ from tests.support.replica import contents, frozen_bytes, instance, unregister
 
 A, B = instance(instance_id="a"), instance(instance_id="b")
 REMOVING = replace(PASSING_TCP, remove_after_ms=60_000)
-NATIVE = NativeRegistration("consul", b"x" * 100)
+FOREIGN = ForeignRegistration("consul", b"x" * 100)
 DAY_MS = 86_400_000
 
 
@@ -35,8 +35,8 @@ def pull_out(replica, who, edit=Begin):
     replica.propose(Manage(edits=(edit(target=target, operation="out"),), by=Author()))
 
 
-def set_checks(replica, who, *checks, native=None, **options):
-    return replica.propose(SetChecks(who.key, replica.registry.find(who.key).revision, checks, native, **options))
+def set_checks(replica, who, *checks, foreign=None, **options):
+    return replica.propose(SetChecks(who.key, replica.registry.find(who.key).revision, checks, foreign, **options))
 
 
 def fleet(replica, count, check=PASSING_TCP):
@@ -142,7 +142,7 @@ def test_a_member_is_a_prober_for_six_seconds(replica):
     replica.propose(Report("n2"))
     replica.step(3_000)
     replica.propose(Report("n1"))
-    assert [replica.registry.health.probers(at) for at in (5_999, 6_000, 9_000)] == [["n1", "n2"], ["n1"], []]
+    assert [replica.registry.checks.probers(at) for at in (5_999, 6_000, 9_000)] == [["n1", "n2"], ["n1"], []]
     assert replica.registry.clock_needed
 
 
@@ -194,11 +194,11 @@ def test_a_new_check_of_a_listed_instance_begins_as_passing(replica, keep_listed
 
 
 def test_a_plain_registration_drops_checks_and_native_registration(replica):
-    replica.add(A, TCP, native=NATIVE)
+    replica.add(A, TCP, foreign=FOREIGN)
     replica.register(A)
     record = replica.registry.find(A.key)
-    assert (record.health, record.native, record.permanent, replica.listed()) == (None, None, False, ["a"])
-    assert (replica.registry.health.table.by_id, replica.registry.size_bytes) == ({}, len(encode_instance(A)))
+    assert (record.health, record.foreign, record.permanent, replica.listed()) == (None, None, False, ["a"])
+    assert (replica.registry.checks.table.by_id, replica.registry.size_bytes) == ({}, len(encode_instance(A)))
 
 
 def test_checks_are_added_and_removed_within_one_epoch(replica):
@@ -236,7 +236,7 @@ def test_the_lease_of_a_hidden_instance_runs(replica):
     replica.step(2_000)
     assert replica.registry.instance_count == 1
     replica.step(2_100)
-    assert (replica.registry.instance_count, replica.registry.health.table.by_id) == (0, {})
+    assert (replica.registry.instance_count, replica.registry.checks.table.by_id) == (0, {})
 
 
 def test_removal_waits_for_remove_after(replica):
@@ -390,29 +390,29 @@ def test_at_the_bounds_of_the_cluster_only_growth_is_refused(replica, monkeypatc
 
 
 def test_a_native_registration_counts_towards_the_quota(replica):
-    size, larger = len(encode_instance(A)) + NATIVE.size, NativeRegistration("consul", b"x" * 101)
-    replica.add(A, native=NATIVE)
+    size, larger = len(encode_instance(A)) + FOREIGN.size, ForeignRegistration("consul", b"x" * 101)
+    replica.add(A, foreign=FOREIGN)
     assert replica.registry.size_bytes == size
-    for quota, reason in (Quota(instance_bytes=NATIVE.size), "instance-size"), (Quota(bytes=size), "quota"):
+    for quota, reason in (Quota(instance_bytes=FOREIGN.size), "instance-size"), (Quota(bytes=size), "quota"):
         replica.propose(SetQuota(quota))
-        assert replica.add(A, native=larger) == set_checks(replica, A, native=larger) == Refused(1, reason)
+        assert replica.add(A, foreign=larger) == set_checks(replica, A, foreign=larger) == Refused(1, reason)
 
 
 @pytest.mark.parametrize(("log_format", "outcome"), [(6, Refused), (7, Registered)])
 def test_the_quota_of_one_instance_applies_to_its_native_registration_separately(log_format, outcome):
     replica = CheckedReplica(log_format=log_format)
-    replica.propose(SetQuota(Quota(instance_bytes=NATIVE.size)))
-    assert isinstance(replica.add(A, native=NATIVE), outcome)
+    replica.propose(SetQuota(Quota(instance_bytes=FOREIGN.size)))
+    assert isinstance(replica.add(A, foreign=FOREIGN), outcome)
 
 
 def test_a_native_registration_is_in_records_changes_and_digests():
     digests = set()
-    for native in NATIVE, NativeRegistration("consul", b"y" * 100), NativeRegistration("eureka", b"y" * 100):
+    for foreign in FOREIGN, ForeignRegistration("consul", b"y" * 100), ForeignRegistration("eureka", b"y" * 100):
         replica = CheckedReplica()
         replica.add(A)
-        set_checks(replica, A, native=native)
+        set_checks(replica, A, foreign=foreign)
         copy = snapshot.decode(frozen_bytes(replica.registry))
-        assert (copy.find(A.key).native, copy.history()[-1].native, copy.revision) == (native, native, 2)
+        assert (copy.find(A.key).foreign, copy.history()[-1].foreign, copy.revision) == (foreign, foreign, 2)
         digests.add(copy.state_digest())
     assert len(digests) == 3
 
@@ -421,7 +421,7 @@ def test_a_native_registration_is_in_records_changes_and_digests():
 
 
 def test_a_restore_keeps_verdicts_and_restarts_times(replica):
-    replica.add(A, REMOVING, native=NATIVE)
+    replica.add(A, REMOVING, foreign=FOREIGN)
     replica.add(B, TTL)
     replica.fail(A)
     replica.step(50_000)
@@ -429,7 +429,7 @@ def test_a_restore_keeps_verdicts_and_restarts_times(replica):
     replica.step(60_000)
     copy = restored(replica)
     assert backup.digest(copy.registry) == backup.digest(replica.registry)
-    assert copy.registry.health.probers(0) == []
+    assert copy.registry.checks.probers(0) == []
     copy.step(70_000)
     copy.probe(A, "n1", "remove", "refused")
     assert (copy.listed(), copy.check(A).verdict, copy.registry.find(A.key).permanent) == (["b"], "failing", True)

@@ -14,7 +14,7 @@ import pytest
 from artemis import snapshot
 from artemis.access.tokens import PutToken, Token
 from artemis.api.config.settings import BackupSettings
-from artemis.api.jobs.backups import RETRY_SECONDS, BackupSchedule
+from artemis.api.jobs.backups import RETRY_S, BackupSchedule
 from artemis.api.programs.cli import tools
 from artemis.catalog.commands import Renew
 from artemis.changes import Change, Compacted
@@ -275,7 +275,7 @@ def test_backups_are_made_when_they_are_due(tmp_path: Path, monkeypatch: pytest.
     monkeypatch.setattr(scene.schedule, "save", lambda: _saved(scene, fails=len(slept) == 2))
     with pytest.raises(asyncio.CancelledError):
         asyncio.run(scene.schedule.run())
-    assert slept == [3_600, 3_600, RETRY_SECONDS, 3_600]
+    assert slept == [3_600, 3_600, RETRY_S, 3_600]
 
 
 async def _saved(scene: Scene, *, fails: bool) -> bool:

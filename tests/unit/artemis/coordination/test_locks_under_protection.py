@@ -48,16 +48,16 @@ class Fleet(CheckedReplica):
             type=self.kind.removeprefix("node-"), name="alive", initial="passing", ttl_ms=ttl_ms
         )
         service = Service(who.instance_id, "orders")
-        native = Registration(CatalogNode(who.machine_name, ""), service, (Check("alive", status="passing"),)).encode()
+        foreign = Registration(CatalogNode(who.machine_name, ""), service, (Check("alive", status="passing"),)).encode()
         if self.kind == "lease":
-            self.add(who, ttl_ms=ttl_ms, native=native)
+            self.add(who, ttl_ms=ttl_ms, foreign=foreign)
         elif self.kind.startswith("node-"):
             self.add(who)
             check = NodeCheck(Check("alive"), definition=definition, initial="passing")
             self.propose(Transaction((), (EditNode(who.machine_name, checks=(check,)),)))
         else:
-            self.add(who, definition, native=native)
-        self.check_ids[who.key] = max(self.registry.health.table.by_id, default=0)
+            self.add(who, definition, foreign=foreign)
+        self.check_ids[who.key] = max(self.registry.checks.table.by_id, default=0)
 
     def run(self, seconds, dead, *, is_overloaded=False, blind_member=None):
         for _ in range(seconds):
@@ -69,7 +69,7 @@ class Fleet(CheckedReplica):
                 if not self.kind.endswith(("lease", "ttl")):
                     for member in "n1", "n2":
                         found = ("fail", "timeout") if who in dead or member == blind_member else ("pass",)
-                        step = self.registry.health.table.by_id[check_id].step
+                        step = self.registry.checks.table.by_id[check_id].step
                         self.propose(Report(member, (CheckResult(check_id, step, *found),)))
                 elif who in dead:
                     continue

@@ -56,14 +56,14 @@ class Service(CheckedReplica):
             self.propose(Transaction((), (EditNode(name, checks=(NodeCheck(Check("alive"), definition=definition),)),)))
         else:
             self.add(who, definition, ttl_ms=ttl_ms)
-        self.check_ids[name] = max(self.registry.health.table.by_id)
+        self.check_ids[name] = max(self.registry.checks.table.by_id)
         if condition != "pending":
             self._observe(name, responds=True)
         if condition == "passing":
             self.responding.append(name)
 
     def _observe(self, name, *, responds):
-        check = self.registry.health.table.by_id[self.check_ids[name]]
+        check = self.registry.checks.table.by_id[self.check_ids[name]]
         if check.definition.is_probed:
             found = ("pass",) if responds else ("fail", "timeout")
             self.propose(Report("n1", (CheckResult(check.id, check.step, *found),), alone=True))

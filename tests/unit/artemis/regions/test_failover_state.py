@@ -13,7 +13,7 @@ from artemis.checks.commands import CheckedRegistration, RegisterChecked, Report
 from artemis.checks.definitions import CheckDefinition
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
-from artemis.model import NativeRegistration
+from artemis.model import ForeignRegistration
 from artemis.regions import failover
 from artemis.regions.commands import POLICY_REGIONS_MAX, DeleteImport, RemotePut, SetFailover
 from artemis.traffic.model import Author, FailoverChange, Target
@@ -87,9 +87,9 @@ def test_a_stale_region_gives_way_to_a_current_one_and_is_the_last_resort(us) ->
 
 def test_a_failover_record_follows_its_import_and_only_the_import_can_be_pulled_out(us) -> None:
     us.policy("orders", "eu", min_up=None)
-    native = NativeRegistration("eureka", b"amazon")
+    native = ForeignRegistration("eureka", b"amazon")
     us.batch("eu", [RemotePut(A.replace(port=9), native), *put(B.replace(status="down"))])
-    assert [(each.instance.port, each.native) for each in us.registry.service("orders").records][1:] == [(9, native)]
+    assert [(each.instance.port, each.foreign) for each in us.registry.service("orders").records][1:] == [(9, native)]
     for target in Target("instance", "lab", "orders", name="a@eu"), Target("zone", "lab", "orders", "zone1"):
         us.propose(pull_out(target))
     assert us.listed("orders") == ["a@eu"]
@@ -141,7 +141,7 @@ def test_policies_are_in_the_operation_log_and_keep_their_imports(us) -> None:
     assert us.propose(DeleteImport("eu")).reason == "in-use"
     us.together(SetFailover("orders", (), 1, Author("bob")), DeleteImport("eu"))
     assert (us.listed("orders"), list(us.registry.imports.by_name)) == (["own"], ["ap"])
-    assert [(row.subject, row.operation, row.by.operator_id) for row in us.registry.management.log.rows()] == [
+    assert [(row.subject, row.operation, row.by.operator_id) for row in us.registry.traffic.log.rows()] == [
         (FailoverChange("orders", ("eu",), 2), "set", "ann"),
         (FailoverChange("orders", (), 1), "unset", "bob"),
     ]

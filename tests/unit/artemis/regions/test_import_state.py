@@ -10,7 +10,7 @@ from artemis.changes import IMPORTED, OWN, Compacted
 from artemis.checks.commands import SetChecks
 from artemis.cluster import backup
 from artemis.consensus.digests import MemoryScrub
-from artemis.model import NativeRegistration, encode_instance
+from artemis.model import ForeignRegistration, encode_instance
 from artemis.outcomes import Imported
 from artemis.part import StateLimits
 from artemis.regions import imports
@@ -40,11 +40,11 @@ def us() -> ImportingReplica:
 
 
 def test_an_import_keeps_every_field_and_is_found_only_by_its_qualified_id(us) -> None:
-    native = NativeRegistration("eureka", b"amazon")
+    native = ForeignRegistration("eureka", b"amazon")
     us.batch("eu", [RemotePut(A, native)])
     registry = us.registry
     record = registry.service("ORDERS@EU").records[0]
-    assert (record.instance, record.native) == (A.replace(service_id="Orders@eu", instance_id="a@eu"), native)
+    assert (record.instance, record.foreign) == (A.replace(service_id="Orders@eu", instance_id="a@eu"), native)
     assert (record.imported_from, record.permanent) == ("eu", True)
     assert (registry.find(record.key), registry.find_any(record.key)) == (None, record)
     assert [view.service_id for view in registry.services("eu")] == ["Orders@eu"]
@@ -131,7 +131,7 @@ def test_logical_instances_and_checks_cannot_write_to_an_import(us) -> None:
     us.policy("orders", "eu")
     for service_id in "orders", "orders@eu":
         record = us.registry.service(service_id).records[0]
-        assert us.propose(SetChecks(record.key, record.revision, (), NativeRegistration("x", b""))).refused
+        assert us.propose(SetChecks(record.key, record.revision, (), ForeignRegistration("x", b""))).refused
 
 
 def test_imports_are_bounded_and_need_a_region_name(us) -> None:

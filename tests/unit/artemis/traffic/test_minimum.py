@@ -8,7 +8,7 @@ from artemis.catalog.worker_ids import worker_instance
 from artemis.coordination.commands import Acquire, MovePrimary, OpenSession, Release
 from artemis.coordination.model import primary_lock
 from artemis.deduplication import RequestId
-from artemis.model import NativeRegistration
+from artemis.model import ForeignRegistration
 from artemis.outcomes import Managed, Shortfall
 from artemis.regions.imports import STALE_AFTER_MS
 from artemis.traffic import minimum, sweep
@@ -32,9 +32,9 @@ def conditional(target, count=1):
 
 def short_services(replica, target, count=1):
     """Propose a pull-out, and return the services for which it is refused. A refusal must change nothing."""
-    before = replica.registry.management.checksum
+    before = replica.registry.traffic.checksum
     outcome = replica.propose(conditional(target, count))
-    assert isinstance(outcome, Managed) == (replica.registry.management.checksum != before)
+    assert isinstance(outcome, Managed) == (replica.registry.traffic.checksum != before)
     return {} if isinstance(outcome, Managed) else outcome.remaining
 
 
@@ -43,7 +43,7 @@ UNAVAILABLE = {
     "standby": lambda replica: replica.add(B.replace(status="starting")),
     "starting check": lambda replica: replica.add(B, TCP),
     "failing check": lambda replica: (replica.add(B, PASSING_TCP), replica.fail(B)),
-    "drained by its owner": lambda replica: replica.add(B, native=NativeRegistration("eureka", b"", drained=True)),
+    "drained by its owner": lambda replica: replica.add(B, foreign=ForeignRegistration("eureka", b"", drained=True)),
     "machine pulled out": lambda replica: replica.together(register(B), pull_out(Target("server", "lab", name=B.ip))),
     "node verdict not swept yet": lambda replica: (
         replica.add(B),

@@ -37,7 +37,7 @@ def write(replica, *edits, by=ARTEMIS):
 
 def stored(replica):
     """The services that have groups, and those that have rules."""
-    routing = replica.registry.management.routing
+    routing = replica.registry.traffic.routing
     return [each.service_id for each in routing.groups], [each.service_id for each in routing.rules]
 
 
@@ -69,7 +69,7 @@ def upgrade(replica):
 def test_a_group_is_forgotten_with_its_last_pull_out_and_its_id_is_not_used_again(ending):
     replica = Replica()
     replica.register(instance(group_id="next", zone_id="z1"))
-    groups, ids = replica.registry.management.routing.groups, []
+    groups, ids = replica.registry.traffic.routing.groups, []
     for _ in range(2):
         write(replica, PutGroup(key(), "", None, ACTIVE, create_only=True), Begin(key().target, "pull-out", 1_000))
         ids.append(groups[key()].id)
@@ -96,7 +96,7 @@ def test_a_group_stays_while_anything_refers_to_it(reference):
     write(replica, *weigh(key(), 1), *weigh(key(name="unused"), 1))
     write(replica, *reference)
     write(replica, DeleteLink("canary", key()), DeleteLink("canary", key(name="unused")))
-    assert list(replica.registry.management.routing.groups) == [key()]
+    assert list(replica.registry.traffic.routing.groups) == [key()]
 
 
 def test_only_the_latest_deleted_rules_stay_with_their_empty_services(monkeypatch):
@@ -135,7 +135,7 @@ def test_deleted_rows_of_java_make_room_for_a_drain_in_the_order_of_their_ids(mo
     names = [f"s{number}" for number in range(10)]
     for service_id in names:
         delete_rows_of_java(replica, service_id)
-    monkeypatch.setattr(part, "SIZE_BYTES_MAX", replica.registry.management.size_bytes)
+    monkeypatch.setattr(part, "SIZE_BYTES_MAX", replica.registry.traffic.size_bytes)
     write(replica, End(Target("server", "lab", name="absent")))
     assert stored(replica) == (names, names)
 
@@ -144,7 +144,7 @@ def test_deleted_rows_of_java_make_room_for_a_drain_in_the_order_of_their_ids(mo
     if log_format != EARLIER:
         assert stored(replica) == (names[2:], names[2:])
         write(replica, PutGroup(key("s0"), "1", None, ACTIVE), by=JAVA)
-        assert replica.registry.management.routing.groups[key("s0")].id == 11
+        assert replica.registry.traffic.routing.groups[key("s0")].id == 11
 
 
 def test_a_write_that_is_refused_anyway_drops_nothing(monkeypatch):
@@ -175,7 +175,7 @@ def test_forgetting_changes_nothing_that_is_in_use_and_survives_a_snapshot(seed,
                 ((DeleteGroup(group),), JAVA),
             ]
         )
-        routing, size = replica.registry.management.routing, replica.registry.management.size_bytes
+        routing, size = replica.registry.traffic.routing, replica.registry.traffic.size_bytes
         live_rules = {name for name, row in routing.rules.items() if not row.deleted}
         live_groups = {name for name, row in routing.groups.items() if not row.deleted and row.app_id}
         for each in replica, restarted:
@@ -188,6 +188,6 @@ def test_forgetting_changes_nothing_that_is_in_use_and_survives_a_snapshot(seed,
         assert live_rules - routing.rules.keys() <= {(group.service_id, rule)}
         assert live_groups - routing.groups.keys() <= {group}
         assert all(link.group in routing.groups for row in routing.rules.values() for link in row.links)
-        management = replica.registry.management
+        management = replica.registry.traffic
         if management.size_bytes > max(size, part.SIZE_BYTES_MAX):  # a row that is created again returns whole
             assert management.size_bytes == management.used_bytes

@@ -121,7 +121,7 @@ def test_an_operation_ends_by_itself_also_without_leases() -> None:
     again(replica)
     replica.step(60_000)
     assert listed(replica.registry) == ["a"]
-    row = replica.registry.management.log.rows()[-1]
+    row = replica.registry.traffic.log.rows()[-1]
     assert (row.complete, row.by.at_ms, row.by.reason) == (True, BY.at_ms + 60_000, "its time was up")
 
 
@@ -183,7 +183,7 @@ def test_operations_on_a_group_follow_the_path_and_count_while_it_exists() -> No
     assert "10.0.1.3" in listed(replica.registry, "svc.b")
     manage(replica, PutGroup(BLUE, "100", None, "active"))
     assert "10.0.1.3" not in listed(replica.registry, "svc.b")
-    assert replica.registry.management.routing.groups[BLUE.canonical].id == 2
+    assert replica.registry.traffic.routing.groups[BLUE.canonical].id == 2
 
 
 def test_a_logical_instance_is_out_of_traffic_like_others() -> None:
@@ -235,7 +235,7 @@ def test_the_log_is_bounded_and_says_from_when_it_is_complete() -> None:
     for at_ms in (10, 20, 30):
         edit = Begin(Target("instance", "lab", "orders", name="a"), f"at-{at_ms}")
         replica.propose(Manage((edit,), Author(at_ms=at_ms)))
-    log = again(replica).management.log
+    log = again(replica).traffic.log
     assert [(row.id, row.operation) for row in log.rows()] == [(2, "at-20"), (3, "at-30")]
     assert log.complete_since_ms == 10
 

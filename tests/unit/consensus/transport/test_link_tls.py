@@ -93,7 +93,7 @@ def test_a_second_process_is_refused_through_tls(member: Member, run: Run, monke
             monkeypatch.setattr(first, "_tls", member("n1", days=-1))
             await first.refuse_second_process()  # the link will say why it fails
 
-    monkeypatch.setattr("artemis.consensus.transport.tcp.SECOND_PROCESS_SECONDS", 0.0)
+    monkeypatch.setattr("artemis.consensus.transport.tcp.SECOND_PROCESS_S", 0.0)
     run(scenario)
 
 
@@ -115,7 +115,7 @@ def test_only_a_peer_with_its_own_certificate_can_report_a_second_process(member
                 with pytest.raises(InvalidInput, match="another process") if is_believed else nullcontext():
                     await starting.refuse_second_process()
 
-    monkeypatch.setattr("artemis.consensus.transport.tcp.SECOND_PROCESS_SECONDS", 0.0)
+    monkeypatch.setattr("artemis.consensus.transport.tcp.SECOND_PROCESS_S", 0.0)
     asyncio.run(scenario())
 
 

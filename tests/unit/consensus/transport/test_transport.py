@@ -154,7 +154,7 @@ def test_a_newer_connection_ends_the_older_one_at_once(run: Run) -> None:
 def test_a_second_process_of_a_node_is_refused_and_the_first_keeps_its_links(
     run: Run, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tcp, "SECOND_PROCESS_SECONDS", 0.0)
+    monkeypatch.setattr(tcp, "SECOND_PROCESS_S", 0.0)
 
     async def scenario() -> None:
         async with Nodes("n1", "n2") as nodes:

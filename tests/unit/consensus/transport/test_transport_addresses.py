@@ -10,7 +10,7 @@ from contextlib import closing
 import pytest
 import uvloop
 
-from artemis.consensus.transport.addresses import LEARNED_MAX, LEARNED_SECONDS, PeerAddresses, parse_ip
+from artemis.consensus.transport.addresses import LEARNED_MAX, LEARNED_S, PeerAddresses, parse_ip
 from artemis.consensus.transport.settings import TransportSettings
 from jepsen_lite.waiting import until_async
 from tests.support.links import RUNNERS, Nodes, hint, run_clean
@@ -155,7 +155,7 @@ def test_learned_addresses_are_few_and_expire():
     addresses.demote("10.0.0.1")
     addresses.demote(learned[-1])
     assert addresses.candidates()[-2:] == ["10.0.0.1", learned[-1]]
-    now += LEARNED_SECONDS
+    now += LEARNED_S
     assert addresses.candidates() == ["10.0.0.1"]
 
 

@@ -15,7 +15,7 @@ from artemis.api.jobs.checks import resumption
 from artemis.api.jobs.checks.closer import Closer
 from artemis.api.jobs.checks.messages import Assign, Configure, ProbeOnce, Release
 from artemis.api.jobs.checks.resolver import Resolver
-from artemis.api.jobs.checks.resumption import FULL_HANDSHAKE_SECONDS, SessionCache
+from artemis.api.jobs.checks.resumption import FULL_HANDSHAKE_S, SessionCache
 from artemis.api.jobs.checks.schedule import ProbeSchedule
 from artemis.api.jobs.checks.worker import Worker
 from artemis.api.service.checks.results import PASS, ProbeResult, TlsCause
@@ -72,15 +72,15 @@ def probe(prober, clock):
 async def test_a_replaced_certificate_is_noticed_in_time_although_tickets_are_renewed(probe, clock, server):
     assert await probe(server.target, 0) == PASS
     authorities().certificates["expired"].configure_cert(server.context)
-    for clock.monotonic in range(10, FULL_HANDSHAKE_SECONDS, 10):
+    for clock.monotonic in range(10, FULL_HANDSHAKE_S, 10):
         assert await probe(server.target, 0) == PASS
     assert server.resumed == [False] + [True] * 5
-    clock.monotonic = FULL_HANDSHAKE_SECONDS
+    clock.monotonic = FULL_HANDSHAKE_S
     assert [await probe(server.target, 0) for _ in range(2)] == [EXPIRED] * 2
 
 
 async def test_full_handshakes_are_spread_over_time(probe, clock, server):
-    for clock.monotonic in (0, FULL_HANDSHAKE_SECONDS / 2):
+    for clock.monotonic in (0, FULL_HANDSHAKE_S / 2):
         assert [await probe(server.target, check_id) for check_id in range(8)] == [PASS] * 8
     assert 3 <= sum(server.resumed[8:]) <= 5
 

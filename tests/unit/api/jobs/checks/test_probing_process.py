@@ -90,14 +90,14 @@ async def test_assigned_checks_are_probed_until_released_and_a_dead_process_is_r
 
 @pytest.mark.slow
 async def test_a_process_that_hangs_is_unresponsive_and_then_replaced(monkeypatch):
-    monkeypatch.setattr(process_module, "RESPONSIVE_SECONDS", 0.6)
+    monkeypatch.setattr(process_module, "RESPONSIVE_S", 0.6)
     async with running() as process:
         process.start()
         await until_async(lambda: process.is_responsive)
         os.kill(process.child._process.pid, signal.SIGSTOP)
         await until_async(lambda: not process.is_responsive)
         assert process.generation == 1
-        monkeypatch.setattr(supervisor, "TICK_SECONDS", 0.01)
+        monkeypatch.setattr(supervisor, "TICK_S", 0.01)
         await until_async(lambda: process.child.problem == "it does not respond")
 
 

@@ -174,7 +174,7 @@ def test_a_bad_page_changes_nothing(linked, name):
 @pytest.mark.parametrize("name", WHOLE_EXPORTS)
 def test_a_bad_whole_export_changes_nothing(linked, name, monkeypatch):
     monkeypatch.setattr(client, "WHOLE_BYTES_MAX", 3 * MIB)
-    monkeypatch.setattr(client, "WHOLE_SECONDS", 60)
+    monkeypatch.setattr(client, "WHOLE_S", 60)
     monkeypatch.setattr("artemis.api.jobs.imports.changes.IMPORT_BYTES_MAX", MIB)
     check(linked, WHOLE_EXPORTS[name], 3 * MIB, whole=True, seconds=65)
 
@@ -245,9 +245,9 @@ def test_an_exporter_that_always_has_more_gets_twenty_requests_a_second_and_is_n
 )
 def test_the_real_transport_bounds_what_a_socket_sends(start, repeated, reason, monkeypatch):
     if reason == "timeout":
-        monkeypatch.setattr(client, "SILENCE_SECONDS", 0.2)
+        monkeypatch.setattr(client, "SILENCE_S", 0.2)
     else:
-        monkeypatch.setattr(client, "SILENCE_SECONDS", 10)
+        monkeypatch.setattr(client, "SILENCE_S", 10)
 
     async def serve(reader, writer):
         with contextlib.closing(writer), contextlib.suppress(OSError):

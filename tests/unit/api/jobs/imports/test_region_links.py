@@ -287,12 +287,12 @@ def test_eureka_registrations_are_exported_and_those_of_consul_are_not(world):
     assert eu.send("POST", "/eureka/apps/PAY", {"instance": info}).text == ""
     node = {"Node": "n", "Address": "10.0.0.2", "NodeMeta": {"a": "b"}, "Service": {"Service": "web", "Port": 80}}
     assert eu.send("PUT", "/v1/catalog/register", node).status_code == 200
-    assert eu.node.registry.nodes.get("n")
+    assert eu.node.registry.consul_nodes.get("n")
     world.link(eu, us)
     (original,), (copy,) = eu.node.registry.service("pay").records, us.node.registry.service("pay@eu").records
-    assert copy.native == original.native
+    assert copy.foreign == original.foreign
     assert sorted(us.node.registry.imports.service_ids("eu")) == ["pay@eu", "web@eu"]
-    assert us.node.registry.service("web@eu").records[0].native is None
+    assert us.node.registry.service("web@eu").records[0].foreign is None
 
 
 @pytest.mark.parametrize("sent_id", [{}, {"instanceId": ""}])

@@ -8,7 +8,7 @@ import pytest
 from artemis.api.node.workers import channel as channel_module
 from artemis.api.node.workers.channel import Channel, Procedure, decoder
 from artemis.api.node.workers.messages import Position, Tick
-from artemis.api.node.workers.replica import SILENT_SECONDS, Replica
+from artemis.api.node.workers.replica import SILENT_S, Replica
 from artemis.api.node.workers.shared_memory import ALIVE_MS, SEQUENCE, SharedMemory
 from artemis.api.server.request_age import CLOCK
 from artemis.consensus.status import MemberList
@@ -119,7 +119,7 @@ def test_a_worker_serves_no_state_if_the_consensus_process_stalls_with_an_unsent
         registry, status = replica.registry, LoopbackCluster()["n1"].status()
         replica.on_tick(Tick(1, CLOCK(), status, MemberList((), ()), [], []))
         replica.on_position(Position(0, registry.revision, registry.digest))
-        memory.own[SEQUENCE], memory.own[ALIVE_MS] = unsent, int((CLOCK() - SILENT_SECONDS + 0.05) * 1000)
+        memory.own[SEQUENCE], memory.own[ALIVE_MS] = unsent, int((CLOCK() - SILENT_S + 0.05) * 1000)
         if unsent:
             await asyncio.wait_for(replica.catch_up(), 60)
         assert replica.status().ready is not bool(unsent)

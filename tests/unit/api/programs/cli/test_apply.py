@@ -641,7 +641,7 @@ def test_an_export_can_be_limited(site):
 
 def test_the_secrets_of_checks_never_leave_the_cluster(new_site, monkeypatch):
     def stored_checks(site):
-        return [check.definition for check in site.node.registry.health.table.by_id.values()]
+        return [check.definition for check in site.node.registry.checks.table.by_id.values()]
 
     site, empty = new_site(), new_site()
     check = {"type": "http", "url": "http://ann:s3cret@127.0.0.1:1/?key=s3cret", "headers": {"X-Key": "s3cret"}}

@@ -44,7 +44,7 @@ def write_checks(*checks):
 
 def stored_checks(site):
     registry = site.node.registry
-    return registry.health.definitions_of(
+    return registry.checks.definitions_of(
         registry.find(ownership.ObjectRef("instance", "db", "db-1", "lab").instance_key)
     )
 

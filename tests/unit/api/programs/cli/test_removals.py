@@ -85,7 +85,7 @@ def exported(site):
 
 def stored_checks(site):
     registry = site.node.registry
-    return [registry.health.definitions_of(each) for each in registry.frozen_service("db").all_records]
+    return [registry.checks.definitions_of(each) for each in registry.frozen_service("db").all_records]
 
 
 def random_instance(rng):

@@ -16,7 +16,7 @@ from artemis.api.programs.kubernetes.settings import ExportRule, Settings
 from artemis.api.programs.kubernetes.slices import endpoints_of, plan_slices
 from artemis.api.programs.kubernetes.status import Status
 from artemis.client import ClusterUnavailable, Instance, WatchBookmark, WatchInterrupted, WatchState
-from artemis.model import is_available
+from artemis.model import is_serving
 from tests.support.examples import examples
 
 
@@ -29,8 +29,8 @@ def machine(ip, port=8080, **fields):
 
 
 def exported(*listed, hidden=()):
-    down = [each for each in listed if not is_available(each)]
-    return endpoints_of("db", filter(is_available, listed), [*down, *hidden], "prod")
+    down = [each for each in listed if not is_serving(each)]
+    return endpoints_of("db", filter(is_serving, listed), [*down, *hidden], "prod")
 
 
 def flat(found):

@@ -16,7 +16,7 @@ from artemis.api.programs.mirror.registry import Registry, Write, instance_of
 from artemis.api.programs.mirror.status import BaseStatus
 from artemis.client import AsyncArtemisClient, Instance, LockLost, RetryPolicy, testing
 from artemis.consul.registrations import CatalogNode, Check, Registration, Service
-from artemis.model import NativeRegistration
+from artemis.model import ForeignRegistration
 from jepsen_lite.waiting import until_async
 from tests.support.bridge import in_memory, set_session_quota
 
@@ -101,9 +101,9 @@ async def test_a_bad_instance_is_rejected_alone(memory, client):
         Write(web("huge", metadata={"a": "x" * 3_000_000}), 0),
         Write(web("port", port=70_000), 0),
         Write(web("name"), 0, other.encode()),
-        Write(web("consul"), 0, NativeRegistration("consul", b"\xc1")),
-        Write(web("eureka"), 0, NativeRegistration("eureka", b"[")),
-        Write(web("unknown"), 0, NativeRegistration("unknown", b"")),
+        Write(web("consul"), 0, ForeignRegistration("consul", b"\xc1")),
+        Write(web("eureka"), 0, ForeignRegistration("eureka", b"[")),
+        Write(web("unknown"), 0, ForeignRegistration("unknown", b"")),
     ]
     results = await Registry(client).register(writes, 60_000)
     assert [key.instance_id for key, result in results.items() if result.error is None] == ["good"]
@@ -114,7 +114,9 @@ async def test_a_bad_instance_is_rejected_alone(memory, client):
 @in_memory
 async def test_the_heartbeat_of_a_moved_java_client_does_not_renew_its_copy(memory, client):
     registry = Registry(client)
-    results = await registry.register([Write(web("a"), 0, NativeRegistration("copy", b"")), Write(web("b"), 0)], 60_000)
+    results = await registry.register(
+        [Write(web("a"), 0, ForeignRegistration("copy", b"")), Write(web("b"), 0)], 60_000
+    )
     keys = [{"region_id": "", "service_id": "web", "instance_id": name} for name in "ab"]
     reply = await client.request("/api/registry/heartbeat", body={"instance_keys": keys}, changes=False)
     assert [row["instance_id"] for row in reply.content["failed_instance_keys"]] == ["a"]
