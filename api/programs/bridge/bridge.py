@@ -30,8 +30,6 @@ from artemis.client import ArtemisError, AsyncArtemisClient, LockTimeout
 TICK_S = 1.0
 CLEAN_WAIT_S = TTL_S_MAX + 2
 """How long ``--clean`` waits for the lock: a killed replica holds it until its TTL has passed."""
-STEP_DOWN_S = 15.0
-"""A leader that cannot read the old registry for this long gives the lock to a standby, if there is one."""
 INCOMPLETE = "not all nodes of the old registry responded, or it has just started"
 PROBE_S = 3.0
 """Timeout of a probe of Artemis. If it fails, this replica renews the copies at the old registry without the lock."""
@@ -204,7 +202,7 @@ class Bridge:
     async def run(self) -> None:
         """Work as the leader or stand by, until cancelled. Cancellation does not remove the copies."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._campaign())
+            tasks.create_task(self.leadership.campaign(self._work, "the old registry", self._is_cut_off))
             tasks.create_task(self._probe_as_standby())
             if "out" in self._settings.directions and self._adapter.renew_s is not None:
                 tasks.create_task(self._renew_through_outages(self._adapter.renew_s))
@@ -212,26 +210,8 @@ class Bridge:
                 self._status.alive_at = time.monotonic()
                 await asyncio.sleep(TICK_S)
 
-    async def _campaign(self) -> None:
-        async with asyncio.TaskGroup() as tasks:
-            while True:
-                campaign = tasks.create_task(self.leadership.run(self._work))
-                await self._wait_until_a_standby_should_lead()
-                self._status.logger.warning("giving the lock to a standby, which may still reach the old registry")
-                campaign.cancel()
-                await asyncio.wait([campaign])
-
-    async def _wait_until_a_standby_should_lead(self) -> None:
-        since = time.monotonic()
-        while True:
-            await asyncio.sleep(TICK_S)
-            if self._status.role != "leader" or self.tenure is None or self.tenure.old.is_current:
-                since = time.monotonic()
-            elif time.monotonic() - since >= STEP_DOWN_S:
-                with suppress(ArtemisError):
-                    reply = await self._client.request("/api/locks", {"name": lock_name(self._settings)})
-                    if any(lock["waiter_count"] for lock in reply.content["locks"]):
-                        return
+    def _is_cut_off(self) -> bool:
+        return self.tenure is not None and not self.tenure.old.is_current
 
     async def _probe_as_standby(self) -> None:
         """Keep a standby unready until the old registry has responded once.

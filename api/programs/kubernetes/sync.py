@@ -7,7 +7,7 @@ import hashlib
 import logging
 import time
 from collections.abc import Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from typing import Any
 
 from artemis.api.programs.kubernetes.api_server import ApiServer
@@ -20,13 +20,11 @@ from artemis.api.programs.kubernetes.writer import DryRunWriter, Writer
 from artemis.api.programs.mirror.leadership import Leadership
 from artemis.api.programs.mirror.registry import DryRunRegistry, Registry
 from artemis.api.programs.mirror.signals import stop_event
-from artemis.client import ArtemisError, AsyncArtemisClient
+from artemis.client import AsyncArtemisClient
 
 logger = logging.getLogger("artemis.kubernetes")
 
 TICK_S = 1.0
-STEP_DOWN_S = 15.0
-"""A leader that has been cut off from the API server for this long gives the lock to a standby, if there is one."""
 
 
 def lock_name(settings: Settings) -> str:
@@ -58,8 +56,7 @@ class Sync:
         self._artemis = artemis
         self._server = server
         self._status = status
-        self._lock_name = lock_name(settings)
-        self._leadership = Leadership(artemis, self._lock_name, status, settings.ttl_s)
+        self._leadership = Leadership(artemis, lock_name(settings), status, settings.ttl_s)
         registry = DryRunRegistry(artemis, show) if show else Registry(artemis, self._leadership)
         self._directions: list[Importer | Exporter] = []
         self._informers: list[Informer[Any]] = []
@@ -96,12 +93,7 @@ class Sync:
             for direction in self._directions:
                 tasks.create_task(direction.follow())
             tasks.create_task(self._tick())
-            while True:
-                campaign = tasks.create_task(self._leadership.run(self._work))
-                await self._wait_until_a_standby_should_lead()
-                logger.warning("giving the lock to a standby, which may still reach the API server")
-                campaign.cancel()
-                await asyncio.wait([campaign])
+            tasks.create_task(self._leadership.campaign(self._work, "the API server", self._is_cut_off))
 
     async def dry_run(self) -> None:
         """Make one pass, without the lock."""
@@ -119,18 +111,8 @@ class Sync:
             for direction in self._directions:
                 tasks.create_task(direction.run())
 
-    async def _wait_until_a_standby_should_lead(self) -> None:
-        since = time.monotonic()
-        while True:
-            await asyncio.sleep(TICK_S)
-            is_cut_off = all(each.failing_since is not None for each in self._informers)
-            if self._status.role != "leader" or not is_cut_off:
-                since = time.monotonic()
-            elif time.monotonic() - since >= STEP_DOWN_S:
-                with suppress(ArtemisError):
-                    locks = (await self._artemis.request("/api/locks", {"name": self._lock_name})).content["locks"]
-                    if any(lock["waiter_count"] for lock in locks):
-                        return
+    def _is_cut_off(self) -> bool:
+        return all(each.failing_since is not None for each in self._informers)
 
     def _closing(self) -> AsyncExitStack:
         stack = AsyncExitStack()

@@ -8,6 +8,7 @@ which the cluster verifies. If its access token rules out locks, a replica works
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -21,6 +22,9 @@ TTL_S_MIN, TTL_S_MAX = 2.0, 10.0
 ALONE_RETRY_S = 30.0
 RELEASE_S = 2.0
 """How long a stopping process tries to hand over its lock, which otherwise expires."""
+STEP_DOWN_S = 15.0
+"""A leader that is cut off from the mirrored system for this long gives the lock to a standby, if there is one."""
+TICK_S = 1.0
 _NO_LOCKS = ("http-401", "http-403", "http-404", "no-permission")
 
 Work = Callable[[], Coroutine[Any, Any, object]]
@@ -62,6 +66,28 @@ class Leadership:
         if not self.may_write:
             raise LockLost(f"this replica does not hold the lock {self._name!r}")
         return None if self._lock is None else Fence(self._name, self._lock.token)
+
+    async def campaign(self, work: Work, source: str, is_cut_off: Callable[[], bool]) -> None:
+        """Like ``run``, but step down for a standby if ``is_cut_off`` from ``source``, the mirrored system."""
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                running = tasks.create_task(self.run(work))
+                await self._wait_until_a_standby_should_lead(is_cut_off)
+                self._status.logger.warning("giving the lock to a standby, which may still reach %s", source)
+                running.cancel()
+                await asyncio.wait([running])
+
+    async def _wait_until_a_standby_should_lead(self, is_cut_off: Callable[[], bool]) -> None:
+        since = time.monotonic()
+        while True:
+            await asyncio.sleep(TICK_S)
+            if self._status.role != "leader" or not is_cut_off():
+                since = time.monotonic()
+            elif time.monotonic() - since >= STEP_DOWN_S:
+                with suppress(ArtemisError):
+                    reply = await self._client.request("/api/locks", {"name": self._name})
+                    if any(lock["waiter_count"] for lock in reply.content["locks"]):
+                        return
 
     async def run(self, work: Work) -> None:
         """Run ``work`` whenever this replica may write, until cancelled. Each run must rebuild its own state."""

@@ -8,6 +8,7 @@ import pytest
 
 from artemis.api.programs.bridge import bridge as bridge_module
 from artemis.api.programs.bridge.adapter import MARKER, Key
+from artemis.api.programs.mirror import leadership
 from artemis.client import AsyncArtemisClient, LockTimeout, Refused, RetryPolicy, testing
 from jepsen_lite.waiting import until_async
 from tests.support.bridge import bridged, set_session_quota
@@ -360,7 +361,8 @@ async def test_a_replica_that_cannot_read_the_old_registry_is_unready_and_steps_
     cut_off = MockEureka()
     cut_off.go_down()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(bridge_module, "STEP_DOWN_S", 0.1)
+        patch.setattr(leadership, "STEP_DOWN_S", 0.1)
+        patch.setattr(leadership, "TICK_S", 0.01)
         patch.setattr(bridge_module, "TICK_S", 0.01)
         blind = world.run(transport=cut_off)
         await until_async(lambda: blind.status.role == "leader")

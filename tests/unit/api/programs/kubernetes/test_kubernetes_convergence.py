@@ -9,7 +9,7 @@ import random
 
 import pytest
 
-from artemis.api.programs.kubernetes import sync
+from artemis.api.programs.mirror import leadership
 from artemis.api.programs.mirror.leadership import Leadership
 from artemis.client import InvalidInput, Refused
 from jepsen_lite.waiting import until_async
@@ -162,7 +162,8 @@ async def play(seed):
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_both_sides_agree_and_nothing_of_anybody_else_has_changed(seed, monkeypatch):
     hurry(monkeypatch)
-    monkeypatch.setattr(sync, "STEP_DOWN_S", 0.2)
+    monkeypatch.setattr(leadership, "STEP_DOWN_S", 0.2)
+    monkeypatch.setattr(leadership, "TICK_S", 0.05)
     asyncio.run(play(seed))
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from artemis.api.programs.kubernetes import exporter, informer, sync, writer
 from artemis.api.programs.kubernetes.settings import Settings
+from artemis.api.programs.mirror import leadership
 from jepsen_lite.waiting import until_async
 from tests.support.fake_kubernetes import failure
 from tests.support.sync_world import IMPORT, NAMESPACE, hurry, new_world
@@ -60,7 +61,8 @@ async def test_a_standby_takes_over_unnoticed_and_the_replaced_sync_writes_no_mo
 
 
 async def test_a_leader_that_is_cut_off_gives_way_to_a_standby(monkeypatch):
-    monkeypatch.setattr(sync, "STEP_DOWN_S", 0.1)
+    monkeypatch.setattr(leadership, "STEP_DOWN_S", 0.1)
+    monkeypatch.setattr(leadership, "TICK_S", 0.05)
     async with new_world() as world:
         has_web(world)
         first = await world.start_ready(imports=SHOP)
