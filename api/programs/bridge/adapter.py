@@ -94,8 +94,6 @@ class Listing:
     """Originals that are known to have left, so that their copies can go even while the registry is settling."""
     is_complete: bool = True
     """False if instances may be missing, as after a restart. The registry is then settling for ``settle_s``."""
-    is_authoritative: bool = False
-    """If true, every missing instance has really left, even if all are missing, so ``settle_s`` does not apply."""
     hidden: list[str] = field(default_factory=list)
     """Why the registry does not show everything. The bridge is then unready, and ``--check`` fails."""
     absent: set[Key] | None = None
@@ -177,7 +175,3 @@ class Adapter(ABC):
     async def leftovers(self, client: AsyncArtemisClient) -> list[str]:
         """Describe what would stop working when the applications move. Called after a ``fetch``."""
         return []
-
-    @abstractmethod
-    async def close(self) -> None:
-        """Stop background tasks and close the connections."""

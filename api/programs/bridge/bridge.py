@@ -184,7 +184,7 @@ class _Tenure:
 
 
 class Bridge:
-    """One replica. The caller closes the client and the adapter."""
+    """One replica. The caller closes the connections of the client and of the adapter."""
 
     def __init__(self, settings: Settings, client: AsyncArtemisClient, adapter: Adapter, status: Status) -> None:
         self._settings = settings

@@ -109,15 +109,14 @@ async def open_bridge(
     kind: str, settings: Settings, client: AsyncArtemisClient, http: Http, status: Status
 ) -> AsyncIterator[Bridge]:
     """Create a bridge, and close the connections to both sides afterwards."""
-    adapter = adapter_for(kind, http, settings)
     status.count("requests", "Requests to the old registry.", lambda: http.request_count)
-    bridge = Bridge(settings, client, adapter, status)
+    bridge = Bridge(settings, client, adapter_for(kind, http, settings), status)
     if prefixes := settings.key_prefixes:
         bridge.jobs.append(KeyCopier(http, bridge.registry, status, settings.name, prefixes, settings.interval_s))
     try:
         yield bridge
     finally:
-        await adapter.close()
+        await http.close()
         await client.close()
 
 

@@ -380,9 +380,6 @@ class EurekaAdapter(Adapter):
             if errors:
                 raise errors[0]
 
-    async def close(self) -> None:
-        await self._http.close()
-
 
 def _handle(copy: Copy) -> _Handle:
     assert isinstance(copy.handle, _Handle)

@@ -289,9 +289,6 @@ class JavaAdapter(Adapter):
                 return [f"{response.url} has {count} sessions of clients that look services up"]
         return []
 
-    async def close(self) -> None:
-        await self._http.close()
-
 
 class _Sessions(Struct):
     discovery: int = 0

@@ -112,8 +112,7 @@ class OldView:
             self._store(key, slot)
         was_current, self.is_current = self.is_current, True
         # The registry may have restarted and lost data while the bridge could not read it.
-        is_doubtful = not listing.is_authoritative and (not was_current or _looks_like_loss(before, self.state))
-        if is_doubtful or not listing.is_complete:
+        if not was_current or not listing.is_complete or _looks_like_loss(before, self.state):
             self._settled_at = time.monotonic() + self._settle_s
         if not was_current or self._was_settling or self.state != before:
             self._on_change()

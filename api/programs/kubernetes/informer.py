@@ -80,11 +80,6 @@ class Informer(Generic[R]):
         self.failing_since: float | None = None
 
     @property
-    def is_pending(self) -> bool:
-        """True until the first list has succeeded or failed."""
-        return not self.is_listed and self.failing_since is None
-
-    @property
     def is_current(self) -> bool:
         """Whether ``objects`` follows the API server, as far as is known."""
         return self.is_listed and self.failing_since is None and self._lists_served == self._lists_requested

@@ -257,6 +257,3 @@ class ConsulAdapter(Adapter):
         }
         selects = settings.selects if settings.services else None
         return await find_leftovers(self._http, selects, nodes_in_use, await declared_hosts(client))
-
-    async def close(self) -> None:
-        await self._http.close()

@@ -159,7 +159,7 @@ def test_only_a_deregistration_counts_as_a_departure(cause):
     elif cause != "deregistration":
         consul.set("consul", [row("consul", CreateIndex=5)] if cause == "other servers" else [])
     listing = consul.fetch()
-    assert (listing.is_complete, listing.is_authoritative) == (cause == "deregistration", False)
+    assert listing.is_complete == (cause == "deregistration")
     assert consul.fetch().departed == listing.departed == ({Key("web", "web")} if listing.is_complete else set())
 
 
