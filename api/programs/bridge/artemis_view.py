@@ -185,7 +185,8 @@ class ArtemisView:
         duplicates = {key: why for key, why in self.duplicates.items() if is_outside(key)}
         hidden, pulled_out = set(filter(is_outside, self._hidden)), set(filter(is_outside, self.pulled_out_copies))
         copies: list[Owned] = []
-        for query in _queries_for(services):
+        queries = [{}] if services is None else [{"service": each} for each in services]
+        for query in queries:
             async for row in self._registry.rows("mirror/instances", **query):
                 instance = instance_of(row)
                 key = Key.of(instance.service_id, instance.instance_id)
@@ -217,12 +218,6 @@ class ArtemisView:
         )
         self.reconciler.adopt(copies, None if services is None else lambda key: key.service_id in services)
         self._status.originals.labels("artemis").set(len(originals))
-
-
-def _queries_for(services: Collection[str] | None) -> list[dict[str, str]]:
-    if services is None:
-        return [{}]  # one query without a filter
-    return [{"service": each} for each in services]
 
 
 def _entry(instance: Instance, row: Row) -> Entry:

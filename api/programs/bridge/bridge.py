@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from hashlib import sha256
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from artemis.api.common.endpoints import address_of
 from artemis.api.programs.bridge.adapter import Adapter, Key, Listing, SourceError
 from artemis.api.programs.bridge.artemis_view import ArtemisView
+from artemis.api.programs.bridge.consul.keys import KeyCopier
 from artemis.api.programs.bridge.inbound import Inbound
 from artemis.api.programs.bridge.old_view import OldView
 from artemis.api.programs.bridge.outbound import Outbound, renew_copies
@@ -33,19 +34,6 @@ CLEAN_WAIT_S = TTL_S_MAX + 2
 INCOMPLETE = "not all nodes of the old registry responded, or it has just started"
 PROBE_S = 3.0
 """Timeout of a probe of Artemis. If it fails, this replica renews the copies at the old registry without the lock."""
-
-
-class Job(Protocol):
-    """A task of the leader that copies data other than instances, such as Consul's keys."""
-
-    async def run(self) -> None:
-        """Work until cancelled, and report failures. Called each time that this replica becomes the leader."""
-
-    async def run_once(self, show: Callable[[str], None]) -> None:
-        """Describe the writes of one pass instead of making them."""
-
-    async def differences(self) -> list[str]:
-        """One line for each thing that Artemis still lacks."""
 
 
 class Report(NamedTuple):
@@ -193,7 +181,8 @@ class Bridge:
         self._status = status
         self.leadership = Leadership(client, lock_name(settings), status, settings.ttl_s)
         self.registry = Registry(client, self.leadership)
-        self.jobs: list[Job] = []
+        self.jobs: list[KeyCopier] = []
+        """The leader's tasks that copy data other than instances."""
         self.on_wait: Callable[[float], None] = lambda _: None
         """Called with the number of seconds before a command waits for the cache of the old registry."""
         self.tenure: _Tenure | None = None
@@ -371,7 +360,9 @@ class Bridge:
 
     async def _remove_listed_copies(self, old: OldView) -> int:
         count = 0
-        for batch in _batches(list(old.state.copies), self._adapter.batch_size):
+        keys, size = list(old.state.copies), self._adapter.batch_size
+        for first in range(0, len(keys), size):
+            batch = keys[first : first + size]
             await old.read(batch)
             if copies := {key: old.state.copies[key] for key in batch if key in old.state.copies}:
                 await self._adapter.remove(copies)
@@ -407,7 +398,3 @@ class Bridge:
 def _blind_spots(listing: Listing) -> list[str]:
     """The reasons why the old registry may have more than it has listed."""
     return list(listing.hidden) if listing.is_complete else [INCOMPLETE, *listing.hidden]
-
-
-def _batches(keys: Sequence[Key], size: int) -> list[Sequence[Key]]:
-    return [keys[first : first + size] for first in range(0, len(keys), size)]

@@ -127,7 +127,8 @@ class Http:
             headers["content-type"] = "application/json"
         query = f"?{urlencode(params)}" if params else ""
         errors: list[SourceError] = []
-        for url in self._urls_to_try(node):
+        urls = [node] if node else sorted(self.urls, key=lambda url: url != self._preferred)
+        for url in urls:
             try:
                 request = httpx.Request(method, url + path + query, content=content, headers=headers)
                 # httpx's timeouts apply to each read, so they would never end a response that trickles.
@@ -151,11 +152,6 @@ class Http:
                 pause_s = retry_after_s(response.headers.get("retry-after", ""))
                 errors.append(SourceError(f"{url}: {response.summary}", retry_after_s=pause_s))
         raise SourceError("; ".join(map(str, errors)), retry_after_s=max(each.retry_after_s for each in errors))
-
-    def _urls_to_try(self, node: str | None) -> list[str]:
-        if node:
-            return [node]
-        return sorted(self.urls, key=lambda url: url != self._preferred)
 
     async def _send(self, url: str, request: httpx.Request, bytes_max: int) -> Response:
         self.request_count += 1

@@ -149,7 +149,7 @@ class KeyCopier:
         self._deletions = {prefix: Deletions(http, prefix, self._restores) for prefix in self._prefixes}
 
     async def run(self) -> None:
-        """Keep the prefixes current until cancelled."""
+        """Keep the prefixes current until cancelled. Called each time that this replica becomes the leader."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._restores.run())
             for prefix in self._prefixes:
