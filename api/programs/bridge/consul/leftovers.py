@@ -16,8 +16,9 @@ from msgspec import Struct, field
 
 from artemis.api.common.text import shown
 from artemis.api.programs.bridge.consul.catalog import LIST_TIMEOUT_S, is_filtered
-from artemis.api.programs.bridge.consul.originals import NodeJson
+from artemis.api.programs.bridge.consul.originals import CheckJson, NodeJson
 from artemis.api.programs.bridge.http import BODY_BYTES_MAX, Http, Response
+from artemis.api.programs.mirror.registry import Registry
 from artemis.client import AsyncArtemisClient
 from artemis.errors import ArtemisError
 from artemis.model import canonical
@@ -44,12 +45,8 @@ _TARGET = re.compile(
 )
 
 
-class _Check(Struct, rename="pascal", gc=False):
-    node: str
-    id: str = field(name="CheckID")
-    type: str = ""
+class _Check(CheckJson):
     output: str = ""
-    service_name: str = ""
 
 
 class _Query(Struct, rename="pascal", gc=False):
@@ -95,14 +92,9 @@ async def find_leftovers(
 async def declared_hosts(client: AsyncArtemisClient) -> Declared:
     """The declared hosts. Empty if the node is unavailable, or refuses the token."""
     found: dict[tuple[str, str], Mapping[str, str]] = {}
-    query: dict[str, str] = {}
     with suppress(ArtemisError):
-        while True:
-            page = (await client.request("/api/hosts", query)).content
-            found |= {(canonical(host["name"]), host["address"]): host["metadata"] for host in page["hosts"]}
-            if not page.get("next"):
-                break
-            query = {"after": page["next"]}
+        async for host in Registry(client).rows("hosts"):
+            found[canonical(host["name"]), host["address"]] = host["metadata"]
     return found
 
 
