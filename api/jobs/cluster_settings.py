@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Mapping
-from typing import NamedTuple
 
 from artemis.api.config.table import format_value
 from artemis.api.load.grid import periodic_delay
@@ -22,20 +21,14 @@ MemberSettings = Mapping[str, Mapping[str, int] | None]
 """What each member sets. None if that is unknown, because it is down or runs version 0.9.0."""
 
 
-class _Setting(NamedTuple):
-    key: str
-    stored: int
-    by_member: dict[str, int]
-
-
-def _compare(stored: Mapping[str, int], members: MemberSettings) -> Iterator[_Setting]:
-    for key, value in stored.items():
-        yield _Setting(key, value, {name: own[key] for name, own in sorted(members.items()) if own and key in own})
+def _values_by_member(key: str, members: MemberSettings) -> dict[str, int]:
+    return {name: own[key] for name, own in sorted(members.items()) if own and key in own}
 
 
 def settings_findings(stored: Mapping[str, int], members: MemberSettings) -> Iterator[HealthFinding]:
     """Yield the settings whose value in effect does not follow from the members' configuration."""
-    for key, value, by_member in _compare(stored, members):
+    for key, value in stored.items():
+        by_member = _values_by_member(key, members)
         in_effect = f"the cluster has {key} = {format_value(value)}"
         if any(each != value for each in by_member.values()):
             values = ", ".join(f"{name} sets {format_value(each)}" for name, each in by_member.items())
@@ -56,7 +49,8 @@ def lost_settings(stored: Mapping[str, int], members: MemberSettings, node_id: s
     if None in members.values():
         return []
     lost = []
-    for key, value, by_member in _compare(stored, members):
+    for key, value in stored.items():
+        by_member = _values_by_member(key, members)
         if node_id in by_member and set(by_member.values()) == {by_member[node_id]} and by_member[node_id] != value:
             lost.append(key)
     return lost

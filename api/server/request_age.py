@@ -71,7 +71,8 @@ class RequestAgeTracker:
     def __init__(self, clock: Callable[[], float] = CLOCK) -> None:
         """``clock``: monotonic seconds."""
         self._clock = clock
-        self._read_to = float("inf")
+        self.read_to = float("inf")
+        """What is read now from an open connection arrived after this time. Infinite before the first ticks."""
         self.accepted_to = float("inf")
         """A connection that is accepted now was made after this time. Infinite before the first ticks."""
         self.backlogged = set[object]()
@@ -88,32 +89,27 @@ class RequestAgeTracker:
 
     def rewind(self, since: float) -> None:
         """Count what is accepted next as sent at ``since``, because it may have waited for this process to start."""
-        self._read_to, self.accepted_to = min(self._read_to, since), min(self.accepted_to, since)
+        self.read_to, self.accepted_to = min(self.read_to, since), min(self.accepted_to, since)
 
     def _mark(self, call_soon: CallSoon) -> None:
         now = self._marked_at = self._clock()
-        if now - self._read_to <= GAP_S:
+        if now - self.read_to <= GAP_S:
             # Defer twice, because asyncio runs already queued callbacks before the I/O callbacks of the same iteration.
             call_soon(partial(call_soon, partial(self._confirm, now)))
 
     def _confirm(self, marked_at: float) -> None:
         if marked_at != self._marked_at:
             return
-        gap = marked_at - self._read_to
+        gap = marked_at - self.read_to
         if gap > GAP_S:
             self.gaps += gap
         if not self.backlogged:
             self.accepted_to = marked_at
-        self._read_to, self._marked_at = marked_at, None
-
-    @property
-    def read_to(self) -> float:
-        """What is read now from an open connection arrived after this time. Infinite before the first ticks."""
-        return self._read_to
+        self.read_to, self._marked_at = marked_at, None
 
     def stalled_s(self, now: float) -> float:
         """How long the data that is read at ``now`` from an idle connection may have waited for a stalled loop."""
-        gap = now - self._read_to
+        gap = now - self.read_to
         return gap if gap > GAP_S else 0.0
 
     def now(self) -> float:
@@ -126,14 +122,14 @@ class RequestAgeTracker:
         ``opened_at``: the value of ``now`` when the loop began to read the connection. ``made_after``: the value of
         ``accepted_to`` when the connection was accepted. The first request may have been waiting since that time.
         """
-        if opened_at < self._read_to or self._clock() - made_after <= GAP_S:
+        if opened_at < self.read_to or self._clock() - made_after <= GAP_S:
             return self.gaps
-        return self.gaps - (self._read_to - made_after)
+        return self.gaps - (self.read_to - made_after)
 
     def elapsed(self, token: float) -> Callable[[], float]:
         """Return a function that gives the seconds since a request was sent. Call this at its last byte."""
         now = self._clock()
-        gap = now - self._read_to
+        gap = now - self.read_to
         age = self.gaps - token + (gap if gap > GAP_S else 0.0)
         return partial(self._since, now - age)
 

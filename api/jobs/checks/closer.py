@@ -27,10 +27,6 @@ class Closer:
         self._timers[stream] = asyncio.get_running_loop().call_later(timeout_s, self._abort, stream)
         stream.on_closed = partial(self._forget, stream)
 
-    def abort_all(self) -> None:
-        for stream in list(self._timers):
-            self._abort(stream)
-
     def __len__(self) -> int:
         return len(self._timers)
 

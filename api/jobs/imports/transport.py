@@ -23,12 +23,8 @@ KEEP_ALIVE_S = 30.0
 
 def connector(settings: ImportSettings) -> Connector:
     """The connector of a real node. It reads the client certificate anew for each transport."""
-
-    async def connect(ca: str | None) -> httpx.AsyncBaseTransport:
-        # In a thread, because importing httpx and loading the CAs of the system each take tens of milliseconds.
-        return await asyncio.to_thread(_transport, ca, settings)
-
-    return connect
+    # In a thread, because importing httpx and loading the CAs of the system each take tens of milliseconds.
+    return lambda ca: asyncio.to_thread(_transport, ca, settings)
 
 
 def _transport(ca: str | None, settings: ImportSettings) -> httpx.AsyncBaseTransport:

@@ -131,14 +131,14 @@ class Channel:
 
     async def notify_first(self, name: str, *args: object) -> None:
         """Send a notification ahead of all queued messages, and wait until the peer has room for more."""
-        self._write([_Call(None, name, Raw(_encode(args)))])
+        write_frame(self._writer, [_Call(None, name, Raw(_encode(args)))])
         await self._writer.drain()
 
     def flush(self) -> None:
         if self._outbox and not self.is_paused:
             self.before_flush()
             messages, self._outbox, self._outbox_bytes = self._outbox, [], 0
-            self._write(messages)
+            write_frame(self._writer, messages)
 
     async def run(self) -> None:
         """Process the peer's messages until the channel is closed."""
@@ -165,9 +165,6 @@ class Channel:
     @property
     def _unsent_bytes(self) -> int:
         return self._outbox_bytes + self._writer.transport.get_write_buffer_size()
-
-    def _write(self, messages: list[_Call | _Reply]) -> None:
-        write_frame(self._writer, messages)
 
     def _queue(self, message: _Call | _Reply, size: int) -> None:
         if self._unsent_bytes > UNSENT_BYTES_MAX:

@@ -23,5 +23,6 @@ async def prober():
     connector = Connector(CheckNetworks(["127.0.0.0/8"]), authorities().issuing.cert_pem.bytes().decode())
     prober = Prober(connector, Resolver(lambda name: pytest.fail(f"{name} was looked up")), NoLag(), Closer(4))
     yield prober
-    prober.closer.abort_all()
+    for stream in list(prober.closer._timers):
+        prober.closer._abort(stream)
     await asyncio.sleep(0)

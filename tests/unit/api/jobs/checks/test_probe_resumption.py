@@ -188,4 +188,5 @@ async def test_only_routine_probes_of_an_unchanged_check_resume(server, change):
         worker._start(replace(assignment, **fields.get(change, {})))
     assert set(await asyncio.gather(worker._probes[0], *worker._requested)) == {PASS}
     assert server.resumed == [False, change == "nothing"]
-    worker._prober.closer.abort_all()
+    for stream in list(worker._prober.closer._timers):
+        worker._prober.closer._abort(stream)

@@ -48,7 +48,8 @@ async def probe(
     try:
         return await prober.probe(target)
     finally:
-        prober.closer.abort_all()
+        for stream in list(prober.closer._timers):
+            prober.closer._abort(stream)
 
 
 def failed(reason, code=0):
