@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 
@@ -53,6 +54,10 @@ PROTOCOLS: tuple[Callable[[Components], Iterable[BaseRoute]], ...] = (
     views.routes,
 )
 """To add a protocol, add the ``routes`` function of its package here."""
+
+
+def wall_clock_ms() -> int:
+    return time.time_ns() // 1_000_000
 
 
 def create_app(

@@ -31,7 +31,7 @@ from artemis.api.jobs.checks.job import CheckJob
 from artemis.api.jobs.imports.job import ImportJob
 from artemis.api.jobs.supervisor import ChildState
 from artemis.api.load.limits import ResourceLimit, ResourceLimits
-from artemis.api.load.meter import THRESHOLD_S
+from artemis.api.load.meter import THRESHOLD_S, StallLog
 from artemis.api.protocols.artemis.push.sessions import KINDS, PushSessions
 from artemis.api.protocols.common.deployment import Deployment
 from artemis.api.protocols.common.views import Views
@@ -139,9 +139,10 @@ class HttpMetrics(Collector):
 
 
 class EventLoopMetrics(Collector):
-    """Delays of the event loop, measured by ``StallMonitor``."""
+    """Delays of the event loop, measured by ``StallMonitor``. Stalls also go to ``log``."""
 
-    def __init__(self) -> None:
+    def __init__(self, log: StallLog) -> None:
+        self._log = log
         self._stalls = 0
         self._stalled_s = 0.0
         self._lags = DurationHistogram(LAG_BUCKETS_S)
@@ -150,6 +151,7 @@ class EventLoopMetrics(Collector):
     def observe_stall(self, seconds: float) -> None:
         self._stalls += 1
         self._stalled_s += seconds
+        self._log.add(seconds)
 
     def observe_lag(self, late_s: float, worked_s: float) -> None:
         """Record how late a timer fired, and how much of that delay the event loop spent working."""

@@ -11,8 +11,7 @@ import os
 import resource
 import socket
 import sys
-import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -40,7 +39,7 @@ from artemis.api.jobs.imports.transport import connector
 from artemis.api.jobs.protection_log import ProtectionLog
 from artemis.api.load.limits import ResourceLimits
 from artemis.api.load.meter import StallLog
-from artemis.api.node.app import create_app
+from artemis.api.node.app import create_app, wall_clock_ms
 from artemis.api.node.metrics import (
     CallbackCollector,
     EventLoopMetrics,
@@ -72,7 +71,7 @@ from artemis.api.server.lifecycle import EXIT_FATAL, EXIT_REMOVED, ListeningSock
 from artemis.api.service.access.admin.findings import issuer_findings
 from artemis.api.service.access.audit import AuditLog
 from artemis.api.service.access.auth import OWN_FILE, Authorizer, own_token
-from artemis.api.service.discovery.filters import DiscoveryFilters, Filter, installed
+from artemis.api.service.discovery.filters import DiscoveryFilters, installed
 from artemis.api.service.findings import HealthFinding
 from artemis.api.service.history.disk import make_room
 from artemis.api.service.history.recorder import Recorder
@@ -199,7 +198,7 @@ def _open_audit_log(config: Config) -> AuditLog | None:
     if (path := config.audit.file) is None:
         return None
     try:
-        return AuditLog(config.audit, config.node_id, _now_ms)
+        return AuditLog(config.audit, config.node_id, wall_clock_ms)
     except OSError as exc:
         raise StartError(f"audit_file = {path}: {write_failure(path, exc, is_directory=False)}") from exc
 
@@ -213,18 +212,6 @@ def _own_token(config: Config) -> Token:
         return token
     except OSError as exc:
         raise _start_error(config, exc) from exc
-
-
-def _dns(
-    config: Config,
-    node: ConsensusNode,
-    sockets: DnsSockets,
-    skipped: SkippedInstances,
-    filters: Mapping[str, Filter],
-    authorizer: Authorizer,
-) -> DnsProcess:
-    consul = ConsulNames(node, lambda: authorizer.mode == "enforce") if config.http.consul else None
-    return DnsProcess(node, skipped, sockets, config.dns, config.http, DiscoveryFilters(filters), consul)
 
 
 def _start_background_jobs(
@@ -246,7 +233,7 @@ def _start_background_jobs(
     yield asyncio.ensure_future(settings.run())
     backups = None
     if config.backup.dir is not None:
-        backups = BackupSchedule(node, config.backup, config.backup.dir, config.cluster_name, _now_ms)
+        backups = BackupSchedule(node, config.backup, config.backup.dir, config.cluster_name, wall_clock_ms)
         reloader.deployment.job_findings.append(
             lambda: [HealthFinding("backup", "warning", text, config.node_id) for text in backups.warnings()]
         )
@@ -256,9 +243,9 @@ def _start_background_jobs(
     metrics.register(CallbackCollector(check_metrics, node, checks))
     yield asyncio.ensure_future(reloader.probing.run())
     yield asyncio.ensure_future(checks.run())
-    imports = ImportJob(node, connector(config.imports), _now_ms, Random(), insecure=config.insecure)
+    imports = ImportJob(node, connector(config.imports), wall_clock_ms, Random(), insecure=config.insecure)
     reloader.deployment.links = imports
-    metrics.register(CallbackCollector(import_metrics, node, imports, _now_ms))
+    metrics.register(CallbackCollector(import_metrics, node, imports, wall_clock_ms))
     yield asyncio.ensure_future(imports.run())
 
 
@@ -287,7 +274,7 @@ def _parts(
 ) -> Parts[ConsensusNode]:
     """Return the callbacks with which ``serve`` starts the node and builds the application."""
     workers = WorkerPool(config, listeners, reloader.deployment, audit) if config.readers else None
-    loop_metrics, metrics = EventLoopMetrics(), CollectorRegistry()
+    loop_metrics, metrics = EventLoopMetrics(StallLog(logger)), CollectorRegistry()
     process_metrics = CollectorRegistry() if workers else metrics
     process_metrics.register(loop_metrics)
     process_metrics.register(CallbackCollector(stderr_metrics, reloader.deployment.children))
@@ -298,7 +285,8 @@ def _parts(
 
     def start_recording(node: ConsensusNode) -> None:
         nonlocal recorder
-        recorder = Recorder(node, _now_ms, _history_store(config, node))
+        store = Store(config.data_dir, config.history_bytes, node.has_journal_failed) if config.history_bytes else None
+        recorder = Recorder(node, wall_clock_ms, store)
         reloader.deployment.job_findings.append(partial(_history_findings, recorder, config.node_id))
         metrics.register(CallbackCollector(history_metrics, recorder))
         tasks.append(asyncio.ensure_future(recorder.run()))
@@ -317,9 +305,10 @@ def _parts(
         GrowthCollector().start()
         ProtectionLog(node)
         skipped, filters, token = SkippedInstances(), installed(), _own_token(config)
-        authorizer = Authorizer(node, config.http.access, _now_ms, own=token, audit=audit)
+        authorizer = Authorizer(node, config.http.access, wall_clock_ms, own=token, audit=audit)
         if dns_sockets is not None:
-            dns = _dns(config, node, dns_sockets, skipped, filters, authorizer)
+            consul = ConsulNames(node, lambda: authorizer.mode == "enforce") if config.http.consul else None
+            dns = DnsProcess(node, skipped, dns_sockets, config.dns, config.http, DiscoveryFilters(filters), consul)
             reloader.deployment.children.append(dns.child)
             metrics.register(CallbackCollector(dns_metrics, dns))
             tasks.append(asyncio.ensure_future(dns.run()))
@@ -327,7 +316,7 @@ def _parts(
         app = create_app(
             node,
             config.http,
-            now_ms=_now_ms,
+            now_ms=wall_clock_ms,
             metrics=metrics,
             deployment=reloader.deployment,
             skipped=skipped,
@@ -356,17 +345,11 @@ def _parts(
         reloader.attach(node, app, workers)
         return app
 
-    stall_log = StallLog(logger)
-
-    def on_stall(seconds: float) -> None:
-        loop_metrics.observe_stall(seconds)
-        stall_log.add(seconds)
-
     return Parts(
         listeners=() if workers else listeners,
         start_node=partial(_start_node, config, node_config, start_recording),
         make_app=make_app,
-        on_stall=on_stall,
+        on_stall=loop_metrics.observe_stall,
         on_lag=loop_metrics.observe_lag,
         connections_max=config.connections_max,
         keep_alive_s=config.keep_alive_s,
@@ -378,10 +361,6 @@ def _parts(
         drain=drain,
         on_wake=ConsensusNode.on_peer_message,
     )
-
-
-def _history_store(config: Config, node: ConsensusNode) -> Store | None:
-    return Store(config.data_dir, config.history_bytes, node.has_journal_failed) if config.history_bytes else None
 
 
 def _history_findings(recorder: Recorder, node_id: str) -> list[HealthFinding]:
@@ -478,7 +457,3 @@ def _fit_to_file_limit(config: Config) -> Config:
     )
     http = msgspec.structs.replace(config.http, sockets_max=min(config.http.sockets_max, connections_max * 4 // 5))
     return msgspec.structs.replace(config, connections_max=connections_max, http=http)
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000

@@ -9,7 +9,6 @@ import os
 import signal
 import socket
 import sys
-import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -21,7 +20,7 @@ from prometheus_client import CollectorRegistry
 from artemis.api.http.application import Application
 from artemis.api.load.meter import StallLog
 from artemis.api.load.processes import CALL_S, Args, Processes, T, Usage
-from artemis.api.node.app import create_app
+from artemis.api.node.app import create_app, wall_clock_ms
 from artemis.api.node.metrics import CallbackCollector, EventLoopMetrics, handshake_metrics, stderr_metrics
 from artemis.api.node.workers.anonymous_file import create_anonymous_file
 from artemis.api.node.workers.channel import READ_BUFFER_BYTES, Channel, Procedure, decoder
@@ -62,8 +61,7 @@ class Worker(Processes):
         self._deployment = Deployment({}, {})
         self._certificates: Certificates | None = None
         self._app: Application | None = None
-        self._loop_metrics = EventLoopMetrics()
-        self._stall_log = StallLog(logger, f"the event loop of {self.name}")
+        self._loop_metrics = EventLoopMetrics(StallLog(logger, f"the event loop of {self.name}"))
         self._stopping = asyncio.Event()
         own = (self.set_up, self.configure, self.on_tick, self.ping, self.stop)
         for function in (replica.on_chunk, replica.on_entry, replica.on_position, *own):
@@ -131,7 +129,7 @@ class Worker(Processes):
             ],
             start_node=lambda _: asyncio.sleep(0, self),
             make_app=Worker._make_app,
-            on_stall=self._on_stall,
+            on_stall=self._loop_metrics.observe_stall,
             on_lag=self._loop_metrics.observe_lag,
             connections_max=setup.connections_max,
             keep_alive_s=setup.keep_alive_s,
@@ -173,14 +171,14 @@ class Worker(Processes):
         app = self._app = create_app(
             replica,
             setup.http,
-            now_ms=_now_ms,
+            now_ms=wall_clock_ms,
             deployment=self._deployment,
             skipped=_ForwardedSkips(self._channel),
             filters=installed(),
-            authorizer=Authorizer(replica, setup.http.access, _now_ms, own=setup.own_token, audit=audit),
+            authorizer=Authorizer(replica, setup.http.access, wall_clock_ms, own=setup.own_token, audit=audit),
             process_metrics=metrics,
             processes=self,
-            recorder=Recorder(replica, _now_ms, None),  # the consensus process records, and serves its reads
+            recorder=Recorder(replica, wall_clock_ms, None),  # the consensus process records, and serves its reads
             lines_bytes_max=setup.lines_bytes_max,
         )
         app.use(self._settings.http)
@@ -195,10 +193,6 @@ class Worker(Processes):
             await asyncio.sleep(1)
             # This worker's requests count towards the rate limits of all workers, so expire them even while it is idle.
             self._app.state.deps.layer.rate_limits.expire(asyncio.get_running_loop().time())
-
-    def _on_stall(self, seconds: float) -> None:
-        self._loop_metrics.observe_stall(seconds)
-        self._stall_log.add(seconds)
 
 
 class _ForwardedAudit:
@@ -236,10 +230,6 @@ def _certificates(contents: list[bytes], policy: TlsPolicy) -> Certificates:
             os.write(file, content)
             paths.append(Path(f"/proc/self/fd/{file}") if content else None)
         return Certificates(TlsFiles(*paths), policy)
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 async def main(stream: int, memory: int, row: int) -> None:

@@ -91,7 +91,7 @@ def test_a_real_loop_that_was_held_up_reports_it() -> None:
 
 
 def test_stalls_are_counted_for_the_scrape() -> None:
-    metrics = EventLoopMetrics()
+    metrics = EventLoopMetrics(StallLog(logging.getLogger("stalls")))
     registry = CollectorRegistry()
     registry.register(metrics)
     metrics.observe_stall(0.25)
@@ -117,7 +117,7 @@ def test_each_lag_is_told_with_the_part_of_it_that_the_loop_worked() -> None:
 
 
 def test_lags_are_histograms_of_the_scrape() -> None:
-    metrics = EventLoopMetrics()
+    metrics = EventLoopMetrics(StallLog(logging.getLogger("stalls")))
     registry = CollectorRegistry()
     registry.register(metrics)
     metrics.observe_lag(0.045, 0.005)
