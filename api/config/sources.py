@@ -197,7 +197,7 @@ def _duplicate_advice(error: tomllib.TOMLDecodeError) -> str:
 
 
 _TABLE_HEADER = re.compile(r"""(?m)^[ \t]*\[[ \t]*["']?([\w-]+)""")
-_PLACES = ("region", "zone")
+_METADATA_KEYS = ("region", "zone")
 """Settings whose names are also usual keys of metadata."""
 
 
@@ -218,7 +218,7 @@ def _check_placement(path: Path, content: str, document: Mapping[str, object]) -
                 # Treat a near match as a misspelled top-level setting, unless the entry is valid in this table.
                 is_misplaced = not fits_table and bool(difflib.get_close_matches(name, settings(), cutoff=0.9))
             elif fits_table:
-                is_misplaced = table in settings() and name not in _PLACES and _accepts(name, value)
+                is_misplaced = table in settings() and name not in _METADATA_KEYS and _accepts(name, value)
             else:
                 is_misplaced = True
             if not is_misplaced:

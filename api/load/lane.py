@@ -35,7 +35,7 @@ class Lane(Generic[Owner]):
         return bool(self._unserved or self._served)
 
     def add(self, owner: Owner, step: Step, arrived_at: float) -> None:
-        """Add a step. One that is waiting already keeps its place."""
+        """Add a step. One that is waiting already keeps its position."""
         steps = self._served.get(owner) or self._unserved.get(owner)
         if steps is None:
             steps = self._unserved[owner] = OrderedDict()

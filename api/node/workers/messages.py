@@ -36,7 +36,7 @@ class Settings(Struct, frozen=True):
     log_level: str
     log_style: str
     """The setting ``log_format``: ``text`` or ``json``."""
-    place: dict[str, str | int | None]
+    location: dict[str, str | int | None]
     properties: dict[str, str]
     weaknesses: list[str]
     tls: tuple[list[bytes], TlsPolicy] | None

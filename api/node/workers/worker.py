@@ -91,7 +91,7 @@ class Worker(Processes):
 
     def configure(self, settings: Settings) -> None:
         logs.configure(settings.log_level, settings.log_style)
-        self._deployment.become(Deployment(settings.place, settings.properties, settings.weaknesses))
+        self._deployment.become(Deployment(settings.location, settings.properties, settings.weaknesses))
         if settings.tls is not None:
             if self._certificates is None:
                 self._certificates = _certificates(*settings.tls)

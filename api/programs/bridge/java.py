@@ -75,14 +75,14 @@ class _Ids(Struct, rename="camel", gc=False):
     instance_id: str | None = None
 
 
-class _Place(Struct, rename="camel"):
+class _Location(Struct, rename="camel"):
     region_id: str | None = None
     zone_id: str | None = None
-    zone: _Place | None = None
+    zone: _Location | None = None
 
 
 class _NodeStatus(Struct):
-    node: _Place | None = None
+    node: _Location | None = None
 
 
 class _NodeBody(Struct, rename="camel"):
@@ -143,9 +143,9 @@ class JavaAdapter(Adapter):
             # The first Rust server has no status routes, and ignores regions.
             response = await self._http.request("GET", f"{prefix}/status/node.json", accept=(404,))
             status = None if response.status == 404 else response.decode(_NodeBody).node_status
-            node = (status and status.node) or _Place()
-            place = node.zone or node
-            params = {"regionId": place.region_id or "default"}
+            node = (status and status.node) or _Location()
+            location = node.zone or node
+            params = {"regionId": location.region_id or "default"}
             response = await self._http.request(
                 "GET", prefix + LISTING, params=params, accept=(404,), bytes_max=BODY_BYTES_MAX
             )
@@ -153,7 +153,7 @@ class JavaAdapter(Adapter):
                 body = _checked(response)
                 is_java = body.status is not None and body.status.status is not None
                 is_camel = body.status is not None
-                self._server = _Server(prefix, params["regionId"], place.zone_id or "default", is_java, is_camel)
+                self._server = _Server(prefix, params["regionId"], location.zone_id or "default", is_java, is_camel)
                 return self._server
         raise SourceError(f"{response.url}: is neither the Java nor the Rust server: HTTP 404 for /api{LISTING}")
 

@@ -136,14 +136,14 @@ def retained(instances: Iterable[Instance], slices: Sequence[EndpointSlice]) -> 
     """
     ready: dict[tuple[str, str], bool] = {}
     for _, endpoint in _endpoints(slices):
-        place = (_pod_of(endpoint), endpoint.addresses[0])
-        ready[place] = ready.get(place, False) or _is_ready(endpoint)
+        pod_address = (_pod_of(endpoint), endpoint.addresses[0])
+        ready[pod_address] = ready.get(pod_address, False) or _is_ready(endpoint)
     kept = []
     for instance in map(_without_suffix, instances):
-        place = (entry_of(instance, POD_KEY), instance.ip or "")
-        if place in ready:
-            kept.append(instance.replace(status=_status(ready[place])))
-        elif not place[0] and instance.instance_id.endswith(_LOAD_BALANCER_SUFFIX):
+        pod_address = (entry_of(instance, POD_KEY), instance.ip or "")
+        if pod_address in ready:
+            kept.append(instance.replace(status=_status(ready[pod_address])))
+        elif not pod_address[0] and instance.instance_id.endswith(_LOAD_BALANCER_SUFFIX):
             kept.append(instance.replace(status=_status(any(ready.values()))))
     return kept
 

@@ -109,11 +109,11 @@ def plan_slices(
 ) -> SliceWrites:
     """Compare the sync's slices of ``service`` with ``groups``. An endpoint stays in the slice that it is in."""
     writes = SliceWrites([], [], [])
-    unplaced = {group: dict(sorted(endpoints.items())) for group, endpoints in groups.items()}
+    unassigned = {group: dict(sorted(endpoints.items())) for group, endpoints in groups.items()}
     kept: list[tuple[EndpointSlice, dict[str, Endpoint], list[Endpoint]]] = []
     for each in existing:
         group = _group_of(each, service)
-        pool = unplaced.get(group, {}) if group else {}
+        pool = unassigned.get(group, {}) if group else {}
         addresses = [address for endpoint in each.endpoints or () for address in endpoint.addresses[:1]]
         kept.append((each, pool, [pool.pop(address) for address in addresses[:SLICE_SIZE] if address in pool]))
     for each, pool, endpoints in kept:
@@ -122,7 +122,7 @@ def plan_slices(
             writes.delete.append(each)
         elif endpoints != each.endpoints:
             writes.update.append(replace(each, endpoints=endpoints))
-    for group, pool in sorted(unplaced.items()):
+    for group, pool in sorted(unassigned.items()):
         while pool:
             writes.create.append(_new_slice(service, group, _take(pool, SLICE_SIZE), cluster))
     return writes

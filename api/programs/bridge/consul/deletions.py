@@ -149,7 +149,7 @@ class Deletions:
         is_exact: dict[str, bool] = {}
         missing_keys = sorted(missing)
         for key, origin in missing.items():
-            for path in self._places_of_tombstone(key, live_keys):
+            for path in self._tombstone_paths(key, live_keys):
                 if path not in indexes:
                     indexes[path] = await self._index_below(path)
                 index = indexes[path]
@@ -184,7 +184,7 @@ class Deletions:
             verdicts[key] = "deleted" if is_proven else "undecided"
         return verdicts
 
-    def _places_of_tombstone(self, key: str, live_keys: list[str]) -> Iterator[str]:
+    def _tombstone_paths(self, key: str, live_keys: list[str]) -> Iterator[str]:
         """The key, and the empty directories above it, where a recursive deletion leaves its only tombstone."""
         yield key
         directory = key
