@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import random
 import uuid
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 import httpx
@@ -49,9 +49,11 @@ The package's ``__init__`` adds the factory of the in-memory registry, which is 
 """
 
 
-class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT, SessionT]):
-    """A client for one cluster. Each subclass names its runtime and its types of handles."""
+class BaseClient(Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT, SessionT]):
+    """A client for one cluster. Each subclass names its runtime, its connection pool and its types of handles."""
 
+    _runtime_type: type[Runtime]
+    _pool_type: type[HttpPool[Any]]
     _registration_type: type[RegistrationT]
     _lock_type: type[LockT]
     _campaign_type: type[CampaignT]
@@ -110,14 +112,14 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
             auth=auth,
             transport=transport,
         )
-        new_runtime = self._new_runtime
+        kind = type(self)  # a closure over ``self`` would be a reference cycle, and delay ``__del__``
 
         def new_parts() -> ClientParts:
-            context, new_pool = new_runtime(environment, options)
+            context = kind._runtime_type(environment)
             return ClientParts(
                 context,
                 factory,
-                new_pool,
+                partial(kind._pool_type, context, options),
                 region_id=region_id,
                 zone_id=zone_id,
                 default_ttl_ms=default_ttl_ms,
@@ -158,11 +160,6 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
         if "://" not in (instance.url or ""):
             raise InvalidInput("url", f"must have a scheme such as http://, not {instance.url!r}")
         return instance
-
-    @staticmethod
-    @abstractmethod
-    def _new_runtime(environment: Environment, options: HttpOptions) -> tuple[Runtime, Callable[[], HttpPool[Any]]]:
-        """Create a runtime, and the function that creates its connection pools."""
 
     def _open(self) -> None:
         self._parts = self._new_parts()

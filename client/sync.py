@@ -10,7 +10,6 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
-from functools import partial
 from typing import cast
 
 import httpx
@@ -18,7 +17,6 @@ import httpx
 from artemis.client.base import BaseClient
 from artemis.client.checks import Check
 from artemis.client.connection.cursor import WAIT_S
-from artemis.client.connection.options import HttpOptions
 from artemis.client.connection.pool import BlockingPool
 from artemis.client.coordination.blocking import Campaign, Keys, Lock, Session
 from artemis.client.coordination.campaigns import Callback
@@ -29,7 +27,6 @@ from artemis.client.operations import ClientOperations
 from artemis.client.registration.registrations import Registration, RegistrationView
 from artemis.client.results import Consistency, Reply, Service, Services, WatchEvent
 from artemis.client.runtime import greenlets
-from artemis.client.runtime.base import Environment
 from artemis.client.runtime.blocking import iterate_sync, run_sync
 from artemis.client.runtime.threads import ThreadRuntime
 from artemis.client.traffic import Effect, History, Reason, Target
@@ -53,6 +50,8 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
     A client that is still open at program exit is closed, with a ``ResourceWarning``.
     """
 
+    _runtime_type = ThreadRuntime
+    _pool_type = BlockingPool
     _registration_type = Registration
     _lock_type = Lock
     _campaign_type = Campaign
@@ -80,13 +79,6 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
             greenlets.run_before_exit(self._close)
         else:
             self._close()
-
-    @staticmethod
-    def _new_runtime(
-        environment: Environment, options: HttpOptions
-    ) -> tuple[ThreadRuntime, Callable[[], BlockingPool]]:
-        runtime = ThreadRuntime(environment)
-        return runtime, partial(BlockingPool, runtime, options)
 
     def _open(self) -> None:
         super()._open()
