@@ -66,10 +66,6 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
         if has_own_transport and parts.coordinator.resources and parts.coordinator not in _unreleased:
             _unreleased.append(parts.coordinator)
 
-    def _close_at_exit(self) -> None:
-        self._parts.runtime.is_exiting = True
-        self.close()
-
     def close(self) -> None:
         """Release all locks, unregister all instances and close the connections, like ``AsyncArtemisClient.close``.
 
@@ -82,7 +78,7 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
 
     def _open(self) -> None:
         super()._open()
-        close_at_exit(self)
+        _clients.add(self)
 
     @property
     def _needs_closing(self) -> bool:
@@ -398,14 +394,6 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
         )
 
 
-def close_at_exit(client: object) -> None:
-    """Close ``client`` when the interpreter exits. Each ``ArtemisClient`` arranges this itself."""
-    if isinstance(client, ArtemisClient):
-        _clients.add(client)
-    else:
-        warnings.warn(f"a {type(client).__name__} cannot be closed at exit", RuntimeWarning, stacklevel=2)
-
-
 @atexit.register
 def _close_all() -> None:
     """Close the open clients at interpreter exit, so that their instances do not stay listed until the TTL expires."""
@@ -418,4 +406,5 @@ def _close_all() -> None:
     for client in list(_clients):
         if client._needs_closing:
             warnings.warn("an ArtemisClient was not closed before the program ended", ResourceWarning, stacklevel=1)
-            client._close_at_exit()
+            client._parts.runtime.is_exiting = True
+            client.close()

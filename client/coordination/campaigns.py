@@ -95,11 +95,6 @@ class CampaignHandle(Generic[LockT]):
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._lock.name!r} {'primary' if self.is_primary else 'not primary'}>"
 
-    async def shut_down(self, budget_s: float | None) -> None:
-        """Resign, and wait up to ``budget_s`` seconds until ``on_deposed`` has returned and the lock is released."""
-        self.give_up()
-        await self.wait_released(budget_s)
-
     def give_up(self) -> None:
         """Resign, without waiting for the end of the term."""
         if os.getpid() == self._pid:  # a forked child leaves the campaign to its parent
@@ -194,7 +189,8 @@ class AsyncCampaign(CampaignHandle[AsyncLock]):
 
     async def resign(self) -> None:
         """End the campaign. If the instance is the primary, ``on_deposed`` runs and then the next one is elected."""
-        await self.shut_down(None)
+        self.give_up()
+        await self.wait_released(None)
 
 
 async def detach_instance(campaign: CampaignHandle[Any]) -> None:
