@@ -82,15 +82,6 @@ def get(factory: CallFactory, what: str, path: str, query: Mapping[str, object],
     return factory.new_call(what, url(path, query), make_plain_parser(response_type))
 
 
-def detachment(factory: CallFactory, lock: str, session_id: str, headers: Mapping[str, str]) -> Call[object]:
-    """Build the request that ends an instance's role as primary, while its session keeps the lock.
-
-    Unregistering the instance then no longer revokes the lock.
-    """
-    body = {"name": lock, "session": session_id}
-    return post(factory, f"detachment of {lock!r}", "/locks/detach", body, object, idempotent=True, headers=headers)
-
-
 def renewal(
     factory: CallFactory,
     session_id: str,

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from artemis.client.coordination import calls
+from artemis.client.coordination.contender import Contender
 from artemis.client.coordination.coordinator import Coordinator
 from artemis.client.coordination.locks import AsyncLock, LockHandle, contender_of
 from artemis.client.registration.registrations import RegistrationView
@@ -56,7 +56,7 @@ class CampaignHandle(Generic[LockT]):
         self.instance_key: InstanceKey | None = instance.key
         self._client = client
         self._pid = os.getpid()
-        self._new_lock = partial(self._lock_type, client, fields, ttl_ms=ttl_ms, timeout_s=None, owner=None)
+        self._new_contender = partial(Contender, client, fields, ttl_ms=ttl_ms, timeout_s=None, owner=None)
         self._lock = self._next_lock()
         self._on_elected, self._on_deposed = callbacks
         self._resigned = client.runtime.new_event()
@@ -109,10 +109,9 @@ class CampaignHandle(Generic[LockT]):
 
     def _next_lock(self) -> LockT:
         """Create the lock of the next term, and compete with it from now on."""
-        lock = self._new_lock()
-        self._contender = contender_of(lock)
+        self._contender = self._new_contender()
         self._contender.is_campaign = True
-        return lock
+        return self._lock_type(self._contender)
 
     async def _run(self) -> None:
         client = self._client
@@ -198,10 +197,9 @@ async def detach_instance(campaign: CampaignHandle[Any]) -> None:
 
     Raises ``ArtemisError``.
     """
-    client = campaign._client
     tenure = contender_of(campaign.lock).tenure
     assert tenure is not None
-    await client.connection.call(calls.detachment(client.factory, campaign.lock.name, tenure.id, tenure.token_headers))
+    await tenure.detach(campaign.lock.name)
     campaign.instance_key = None
 
 

@@ -15,6 +15,7 @@ import logging
 import os
 import socket
 from collections.abc import Mapping
+from typing import TypeVar
 
 from artemis.client.connection.cursor import REQUEST_INTERVAL_S_MIN
 from artemis.client.coordination import calls
@@ -26,6 +27,8 @@ from artemis.errors import ArtemisError, Unavailable
 from artemis.model import InstanceKey
 
 logger = logging.getLogger("artemis.client")
+
+T = TypeVar("T")
 
 DEFAULT_TTL_MS = 10_000
 RENEW_AFTER = 1 / 3
@@ -167,22 +170,27 @@ class SessionKeeper:
         await self._discover_members()  # now, because the only known node may fail as soon as the lock is held
         body = {**fields, "session": self.id, "attempt": 1}
         what = f"acquisition of {fields['name']!r}"
-        call = calls.post(
-            self._client.factory,
-            what,
-            "/locks/acquire",
-            body,
-            calls.ClaimResponse,
-            idempotent=True,
-            headers=self.token_headers,
-        )
-        claim = (await self._client.connection.call(call)).claim
+        claim = (await self._post(what, "/locks/acquire", body, calls.ClaimResponse)).claim
         if claim is None:
             return False
         self._subject = f"the lock {fields['name']!r}"
         self._has_claim = self._is_waiting = True
         self._observe_claim(claim)
         return True
+
+    async def detach(self, lock: str) -> None:
+        """End an instance's role as primary, but keep its lock. Unregistering the instance then does not revoke it."""
+        await self._post(f"detachment of {lock!r}", "/locks/detach", {"name": lock, "session": self.id}, object)
+
+    async def _post(
+        self, what: str, path: str, body: Mapping[str, object], response_type: type[T], budget_s: float = float("inf")
+    ) -> T:
+        """Make an idempotent write with the access token that owns the session."""
+        factory = self._client.factory
+        call = calls.post(
+            factory, what, path, body, response_type, idempotent=True, budget_s=budget_s, headers=self.token_headers
+        )
+        return await self._client.connection.call(call)
 
     def start(self) -> None:
         """Renew and watch the session in the background until it ends."""
@@ -228,20 +236,8 @@ class SessionKeeper:
         return True
 
     async def _send_close(self, budget_s: float) -> None:
-        client = self._client
-        what, body = "end of a session", {"id": self.id}
-        call = calls.post(
-            client.factory,
-            what,
-            "/sessions/close",
-            body,
-            calls.Acknowledgement,
-            idempotent=True,
-            budget_s=budget_s,
-            headers=self.token_headers,
-        )
         try:
-            await client.connection.call(call)
+            await self._post("end of a session", "/sessions/close", {"id": self.id}, calls.Acknowledgement, budget_s)
         except ArtemisError as exc:
             logger.warning("a session could not be closed, so it will expire after its TTL: %s", exc)
         finally:
