@@ -39,6 +39,8 @@ class Connection:
         self._pool = new_pool()
         factory.session.is_closing = False
         self.can_stream = self._pool.can_stream
+        self.can_interrupt = self._pool.can_interrupt
+        """Whether closing the client aborts long polls. With a custom blocking transport it does not."""
         runtime.on_reset(self._reset)
 
     def _reset(self, *, is_fork: bool) -> None:
@@ -47,11 +49,6 @@ class Connection:
             self.factory.rng.seed()  # so that the child's jitter differs from the parent's
         self._pool = self._new_pool()
         self.factory.session.forget_outage()  # an outage seen before the reset may have ended unnoticed
-
-    @property
-    def can_interrupt(self) -> bool:
-        """Whether closing the client aborts long polls. With a custom blocking transport it does not."""
-        return self._pool.can_interrupt
 
     @property
     def is_in_outage(self) -> bool:

@@ -56,6 +56,8 @@ class HttpPool(ABC, Generic[HttpT]):
         self._runtime = runtime
         self._options = options
         self.can_stream = options.can_stream
+        self.can_interrupt = True
+        """Whether ``interrupt`` works."""
         self._resolver = Resolver()
         self._idle_by_thread: dict[int, deque[tuple[float, HttpT]]] = {}
         self._has_had_response = False
@@ -72,11 +74,6 @@ class HttpPool(ABC, Generic[HttpT]):
                 del self._idle_by_thread[next(iter(self._idle_by_thread))]  # that thread has most likely ended
             self._idle_by_thread[thread] = deque()
         return self._idle_by_thread[thread]
-
-    @property
-    @abstractmethod
-    def can_interrupt(self) -> bool:
-        """Whether ``interrupt`` works."""
 
     @abstractmethod
     def interrupt(self) -> None:
@@ -172,10 +169,7 @@ class BlockingPool(HttpPool[httpx.Client]):
     def __init__(self, runtime: Runtime, options: HttpOptions) -> None:
         super().__init__(runtime, options)
         self._interruptible = InterruptibleSockets()
-
-    @property
-    def can_interrupt(self) -> bool:
-        return self._options.transport is None
+        self.can_interrupt = options.transport is None
 
     def interrupt(self) -> None:
         self._interruptible.interrupt_all()
@@ -222,10 +216,6 @@ class AsyncPool(HttpPool[httpx.AsyncClient]):
         self._spawn = runtime.spawn
         self._interruptible = set[asyncio.Timeout]()
         """Timeouts of the pending requests that ``interrupt`` aborts."""
-
-    @property
-    def can_interrupt(self) -> bool:
-        return True
 
     def interrupt(self) -> None:
         for limit in self._interruptible:
