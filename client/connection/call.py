@@ -47,7 +47,7 @@ from artemis.client.connection.responses import (
 from artemis.client.connection.tokens import REFUSAL_CODES, AccessToken
 from artemis.client.errors import Attempt, ClusterUnavailable, Refused
 from artemis.client.results import Provenance
-from artemis.errors import ArtemisError, InvalidInput, ReasonCode
+from artemis.errors import ArtemisError, InvalidInput
 
 logger = logging.getLogger("artemis.client")
 
@@ -189,7 +189,7 @@ class Call(Generic[T_co]):
         retries: RetryBudget,
         session: ClientSession,
         rng: random.Random,
-        token: AccessToken | None = None,
+        token: AccessToken,
     ) -> None:
         self._token = token
         self._refused_tokens: list[dict[str, str]] = []
@@ -308,7 +308,7 @@ class Call(Generic[T_co]):
             headers={
                 TIMEOUT_HEADER: str(self._node_budget_ms),
                 **self._operation.headers,
-                **({} if self._token is None else self._token.next_token_headers(self.token_headers)),
+                **self._token.next_token_headers(self.token_headers),
                 **self._nodes.credentials(self._node),
             },
             body=self._operation.body,
@@ -339,14 +339,14 @@ class Call(Generic[T_co]):
                 self._session.log_warnings(decode_warnings(response))
                 # Switch the client's ongoing work to the new token only after HTTP 401. A token that merely lacks one
                 # permission may still be right for all other calls.
-                if self._token is not None and self._invalid_token is not None:
+                if self._invalid_token is not None:
                     self._token.replace_kept(self._invalid_token, self.token_headers)
                 return Done(result.value)
             case Refused() if result.code in REFUSAL_CODES and self._replace_token(response):
                 return self._send(now)
             case ArtemisError() if response.status == 401:
                 self._token_rejections[self._node] = result
-                self._record_attempt(result.message, True, now, reached=True)
+                self._record_attempt(Retryable(result.message), True, now, reached=True)
                 return self._send(now)
             case ArtemisError():
                 self._nodes.succeeded(self._node)
@@ -363,8 +363,6 @@ class Call(Generic[T_co]):
 
     def _replace_token(self, refusal: HttpResponse) -> bool:
         """Change to another token, usually the one that the file has now. Return False if there is none."""
-        if self._token is None:
-            return False
         current = self._token.alternative_to(self.token_headers, refusal.status)
         if current is None or current in self._refused_tokens:
             return False
@@ -386,7 +384,7 @@ class Call(Generic[T_co]):
 
         The JWT that was sent is not recorded as refused. Returns False if there is no other.
         """
-        if self._token is None or response.headers.get("x-artemis-outcome") == "unknown":
+        if response.headers.get("x-artemis-outcome") == "unknown":
             return False
         other = self._token.stand_in_for(self.token_headers)
         if other is None or other in self._refused_tokens or other in self._stand_ins:
@@ -411,13 +409,12 @@ class Call(Generic[T_co]):
 
     def _record_attempt(
         self,
-        reason: str,
+        failure: Retryable | TransportFailure,
         definite: bool,
         now: float,
         *,
         reached: bool,
         status: int | None = None,
-        reason_code: ReasonCode | None = None,
     ) -> None:
         """Record a failed attempt. Raises the HTTP 401 error once no node is left that might accept the token."""
         took_s = max(0.0, now - self.attempt_started_at)
@@ -425,15 +422,15 @@ class Call(Generic[T_co]):
         self._attempts.append(
             Attempt(
                 node=self._node,
-                reason=reason,
+                reason=failure.reason,
                 definite=definite,
                 took_s=took_s,
                 reached=reached,
                 status=status,
-                reason_code=reason_code,
+                reason_code=failure.reason_code,
             )
         )
-        logger.debug("%s at %s: %s", self._operation.path, self._node, reason)
+        logger.debug("%s at %s: %s", self._operation.path, self._node, failure.reason)
         unreachable = {attempt.node for attempt in self._attempts if not attempt.reached}
         if self._token_rejections and unreachable.union(self._token_rejections).issuperset(self._nodes.nodes):
             raise self._with_definite(next(iter(self._token_rejections.values())))
@@ -449,9 +446,7 @@ class Call(Generic[T_co]):
     ) -> Action[T_co]:
         self._nodes.failed(self._node, now)
         self._session.timeouts.failed(self._base_timeouts, now - self.attempt_started_at, reached=reached)
-        self._record_attempt(
-            failure.reason, definite, now, reached=reached, status=status, reason_code=failure.reason_code
-        )
+        self._record_attempt(failure, definite, now, reached=reached, status=status)
         failures = len(self._attempts) - len(self._token_rejections)
         if failures >= self._policy.attempts_max:
             self._give_up(f"all {self._policy.attempts_max} attempts have failed", now)

@@ -28,7 +28,7 @@ class Client:
 
     def call(self, path="/x"):
         operation = CallSpec("x", path, b"{}", {}, make_parser(BaseResponse, lambda *_: None), changes=True)
-        self.drive(Call(operation, policy=RetryPolicy(), rng=self.rng, **self.shared))
+        self.drive(Call(operation, policy=RetryPolicy(), rng=self.rng, token=self.core.factory.token, **self.shared))
 
     def drive(self, call):
         event = None

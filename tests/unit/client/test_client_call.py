@@ -19,6 +19,7 @@ from artemis.client.connection.call import Call, CallSpec, ClientSession
 from artemis.client.connection.nodes import NodeSelector
 from artemis.client.connection.policy import RetryBudget, RetryPolicy
 from artemis.client.connection.responses import make_parser
+from artemis.client.connection.tokens import AccessToken
 from artemis.client.connection.wire import UNCONDITIONAL, BaseResponse
 from artemis.client.errors import ClusterUnavailable, Refused
 from artemis.client.registration.leases import BatchKind, HeartbeatBatch, Lease
@@ -51,6 +52,7 @@ def new_call(
         retries=RetryBudget(),
         session=session or ClientSession(),
         rng=rng,
+        token=AccessToken(None, None),
     )
 
 
@@ -312,6 +314,7 @@ def test_only_a_current_answer_can_prove_that_history_was_lost(
         retries=RetryBudget(),
         session=session,
         rng=rng,
+        token=AccessToken(None, None),
     )
     call.step(None, 0.0)
     if retried:
