@@ -39,7 +39,7 @@ def local_instance(nodes: Sequence[str], service_id: str, fields: Mapping[str, A
     has_address = bool(port or url)
 
     ip = given.get("ip", "").removeprefix("[").removesuffix("]")
-    if (":" in ip or "/" in ip) and not _is_ip(ip):
+    if (":" in ip or "/" in ip) and not is_ip(ip):
         raise InvalidInput("ip", f"must be an address without scheme or port, not {given['ip']!r}")
     if not ip and url is None:
         ip = local_address(nodes) or ""
@@ -83,7 +83,7 @@ def _checked(fields: Mapping[str, Any]) -> dict[str, Any]:
     return checked
 
 
-def _is_ip(text: str) -> bool:
+def is_ip(text: str) -> bool:
     try:
         ip_address(text)
     except ValueError:

@@ -24,7 +24,6 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
-from ipaddress import ip_address
 from time import monotonic
 from urllib.parse import unquote, urljoin, urlsplit, urlunsplit
 
@@ -44,6 +43,7 @@ from artemis.client.discovery.outliers import (
 )
 from artemis.client.discovery.views import ServiceView
 from artemis.client.errors import ClientClosed, NoInstance
+from artemis.client.local_instances import PORT_MAX, is_ip
 from artemis.client.sync import ArtemisClient
 from artemis.errors import InvalidInput
 from artemis.model import Instance
@@ -56,7 +56,6 @@ ERROR_STATUSES = (500, 502, 503, 504)
 """The response statuses that count against an instance by default."""
 
 _NO_ADDRESSES = frozenset[Address]()
-_PORT_MAX = 65_535
 _DEFAULT_PORTS = {"http": 80, "https": 443, "ws": 80, "wss": 443}
 _TLS_SCHEMES = ("https", "wss")
 _SAFE_METHODS = ("GET", "HEAD", "OPTIONS")
@@ -165,10 +164,7 @@ def check_client(client: object, expected: type[ArtemisClient | AsyncArtemisClie
 def service_id_of(scheme: str, host: str, port: int | None) -> str | None:
     """Return the service that a URL with these parts names, or None if the URL is to be called directly."""
     # httpx drops the default port from its URLs, so for consistency all adapters ignore an explicit default port.
-    if port not in (None, _DEFAULT_PORTS.get(scheme)):
-        return None
-    with suppress(ValueError):
-        ip_address(host)
+    if port not in (None, _DEFAULT_PORTS.get(scheme)) or is_ip(host):
         return None
     return unquote(".".join(map(_decode_label, host.split("."))))
 
@@ -191,7 +187,7 @@ def _parse_endpoint(instance_url: str | None, target: str | None) -> Endpoint | 
     if url.scheme not in ("http", "https") or not url.raw_host:
         return None
     port = _DEFAULT_PORTS[url.scheme] if url.port is None else url.port
-    if not 0 < port <= _PORT_MAX:
+    if not 0 < port <= PORT_MAX:
         return None
     authority = url.netloc.decode("ascii")
     base_path = url.raw_path.decode("ascii").partition("?")[0].rstrip("/")

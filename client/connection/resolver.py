@@ -11,8 +11,8 @@ import asyncio
 import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
-from ipaddress import ip_address
 
+from artemis.client.local_instances import is_ip
 from artemis.client.runtime.greenlets import new_event
 
 Resolve = Callable[[str], Sequence[str]]
@@ -57,7 +57,7 @@ class Resolver:
 
         Raises ``OSError`` if there are none.
         """
-        if _is_address(host):
+        if is_ip(host):
             return (host,)
         lookup = self._start_lookup(host)
         lookup.done.wait(timeout_s)
@@ -65,7 +65,7 @@ class Resolver:
 
     async def addresses_async(self, host: str, timeout_s: float) -> Sequence[str]:
         """Resolve ``host`` like ``addresses``, without blocking the event loop."""
-        if _is_address(host):
+        if is_ip(host):
             return (host,)
         lookup = self._start_lookup(host)
         deadline = time.monotonic() + timeout_s
@@ -100,11 +100,3 @@ def split_timeout(addresses: Sequence[str], deadline: float) -> Iterator[tuple[s
     for number, address in enumerate(addresses):
         left = len(addresses) - number
         yield address, max(0.001, (deadline - time.monotonic()) / left), left == 1
-
-
-def _is_address(host: str) -> bool:
-    try:
-        ip_address(host.partition("%")[0])
-    except ValueError:
-        return False
-    return True

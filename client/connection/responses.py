@@ -111,13 +111,8 @@ class FailedInstance:
 
     @property
     def is_gone(self) -> bool:
-        """Whether the expected registration no longer exists."""
-        return self.is_unknown or self.is_conflict
-
-    @property
-    def is_unknown(self) -> bool:
-        """Whether the registry has no such instance. The Java and Rust servers may report this as ``unknown``."""
-        return self.code in ("data-not-found", "unknown")
+        """Whether the expected registration no longer exists. The Java and Rust servers may report ``unknown``."""
+        return self.code in ("data-not-found", "unknown") or self.is_conflict
 
     def to_error(self) -> ArtemisError:
         """Convert the failure to ``InvalidInput``, ``ConditionFailed`` or ``Refused``."""

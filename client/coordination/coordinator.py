@@ -50,7 +50,7 @@ class GivenUp(NamedTuple):
 class Coordinator:
     """Gives sessions, locks, campaigns and key views their connection, and tracks what to release on close."""
 
-    def __init__(self, connection: Connection, cache_dir: str | os.PathLike[str] | None = None) -> None:
+    def __init__(self, connection: Connection, cache_dir: str | os.PathLike[str] | None) -> None:
         self.cache_dir = cache_dir
         self.connection = connection
         self.factory = connection.factory

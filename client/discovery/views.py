@@ -112,11 +112,7 @@ class ServiceView:
         return found
 
     def pick_untried(
-        self,
-        prefer_zone: str | None,
-        strategy: Strategy,
-        tried: Collection[Address],
-        rule: str | None = CANARY,
+        self, prefer_zone: str | None, strategy: Strategy, tried: Collection[Address], rule: str | None
     ) -> Instance | None:
         """Choose an instance like ``pick``, but none whose address is in ``tried``. None if none is left."""
         self._follower.before_read()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from artemis.client.connection.connection import Connection
@@ -253,17 +253,15 @@ class LeaseKeeper:
         with self._runtime.lock:
             return self._scheduler.complete(batch, failed, started_at, self.clock(), of_workers)
 
-    async def _notify(self, events: Iterable[LeaseEvent]) -> None:
+    async def _notify(self, events: Sequence[LeaseEvent]) -> None:
         """Log lease events and run their callbacks."""
-        events = tuple(events)
-        for level, text in self._log_lines(events):
-            logger.log(level, "%s", text)
+        self._log(events)
         for event in events:
             if event.callback is not None:
                 await self._runtime.notify(event.callback)
 
-    def _log_lines(self, events: Sequence[LeaseEvent]) -> Iterator[tuple[int, str]]:
-        """Yield one (level, text) per kind of lease event.
+    def _log(self, events: Sequence[LeaseEvent]) -> None:
+        """Log one line per kind of lease event.
 
         Leases lost during an outage are logged at DEBUG, because the outage itself has been logged.
         """
@@ -277,7 +275,7 @@ class LeaseKeeper:
             if kind != "refused" and not any(lease.was_logged for lease in leases):
                 level = logging.DEBUG
             reason = next(event.text for event in events if event.kind == kind)
-            yield level, f"{text} {describe(leases)}: {reason}"
+            logger.log(level, "%s %s: %s", text, describe(leases), reason)
 
     async def unregister(self, lease: Lease) -> None:
         """Stop the heartbeats of ``lease``, and unregister its instance unless other processes share it."""
