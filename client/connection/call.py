@@ -195,7 +195,7 @@ class Call(Generic[T_co]):
         self._refused_tokens: list[dict[str, str]] = []
         self._invalid_token: dict[str, str] | None = None
         """The authorization header of the call's first token, if it got HTTP 401 and the call switched tokens."""
-        self._stand_ins: list[dict[str, str]] = []
+        self._fallback_tokens: list[dict[str, str]] = []
         self._operation = operation
         self._policy = policy
         self._nodes = nodes
@@ -355,7 +355,7 @@ class Call(Generic[T_co]):
                 if self._operation.changes and response.headers.get("x-artemis-outcome") == "unknown":
                     result.definite = False
                 raise self._with_definite(result)
-            case Retryable() if "www-authenticate" in response.headers and self._use_stand_in(response):
+            case Retryable() if "www-authenticate" in response.headers and self._use_fallback_token(response):
                 return self._send(now)
             case Retryable():
                 self._session.retry_after.note(self._node, self._operation.path, response.headers, now, self._rng)
@@ -379,17 +379,17 @@ class Call(Generic[T_co]):
         self._token_rejections.clear()
         return True
 
-    def _use_stand_in(self, response: HttpResponse) -> bool:
+    def _use_fallback_token(self, response: HttpResponse) -> bool:
         """Change to another JWT while the node tries to fetch the signing key of this one. Each is tried once.
 
         The JWT that was sent is not recorded as refused. Returns False if there is no other.
         """
         if response.headers.get("x-artemis-outcome") == "unknown":
             return False
-        other = self._token.stand_in_for(self.token_headers)
-        if other is None or other in self._refused_tokens or other in self._stand_ins:
+        other = self._token.fallback_for(self.token_headers)
+        if other is None or other in self._refused_tokens or other in self._fallback_tokens:
             return False
-        self._stand_ins.append(other)
+        self._fallback_tokens.append(other)
         self._operation = replace(self._operation, headers={**self._operation.headers, **other})
         return True
 

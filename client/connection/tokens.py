@@ -113,10 +113,10 @@ class AccessToken:
             return current
         return self.predecessor_of(refused) if status == 401 else None
 
-    def stand_in_for(self, headers: Mapping[str, str]) -> dict[str, str] | None:
+    def fallback_for(self, headers: Mapping[str, str]) -> dict[str, str] | None:
         """Return the header with another JWT of the same subject, for one whose signing key the cluster lacks.
 
-        That key is either new or withdrawn, so the stand-in is the predecessor or the successor.
+        That key is either new or withdrawn, so the fallback is the predecessor or the successor.
         """
         current = self.file_headers()
         return current if _is_successor(_token_in(current), _token_in(headers)) else self.predecessor_of(headers)

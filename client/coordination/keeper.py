@@ -2,7 +2,7 @@
 
 The cluster ends a session no earlier than one TTL after the client *sent* its last acknowledged renewal. So that time,
 on a clock that counts suspend, is a deadline before which nobody else can hold the session's lock. Only a renewal whose
-response still lists the session's *claim* (its hold on the lock, or its place in the queue) extends the deadline: once
+response still lists the session's *claim* (its hold on the lock, or its entry in the queue) extends the deadline: once
 a lock is revoked, renewals no longer delay the successor.
 
 Each lock has a session of its own. So closing the session cancels an acquisition even if its outcome is unknown. If the
@@ -93,7 +93,7 @@ class SessionKeeper:
         self._is_waiting = False
         """The session is queued for its lock.
 
-        No work depends on it yet, so it does not end at its deadline, and keeps its place through an outage.
+        No work depends on it yet, so it does not end at its deadline, and stays queued through an outage.
         """
         self._is_closing = False
         self._closed = client.runtime.new_event()

@@ -170,7 +170,7 @@ class Balancer:
                     if is_eligible(found := draw()):
                         break
                 else:
-                    found = self._from_queue((any_status, scope, "turns"), failures, now, is_eligible)
+                    found = self._from_queue((any_status, scope, "round-robin"), failures, now, is_eligible)
                 if found is not None and strategy == "least-requests":
                     found = _least_loaded(found, rotation, failures, is_eligible)
             if found is not None:

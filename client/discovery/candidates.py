@@ -11,11 +11,11 @@ from typing import Literal
 from artemis.client.discovery.outliers import FailureTracker
 from artemis.model import Instance
 
-Order = Literal["turns", "oldest-failure", "oldest-failure-even-if-ejected"]
-"""``turns``: weighted round robin. The others prefer the instance that failed longest ago, and break ties at random."""
+Order = Literal["round-robin", "oldest-failure", "oldest-failure-even-if-ejected"]
+"""``round-robin`` is weighted. The others prefer the instance that failed longest ago, and break ties at random."""
 
 _Entry = tuple[float, float, int]
-"""The time of an instance's latest known failure (minus infinity in the order ``turns``), its turn, and its index."""
+"""The time of an instance's latest known failure (minus infinity for ``round-robin``), its turn, and its index."""
 
 
 class CandidateQueue:
@@ -38,11 +38,11 @@ class CandidateQueue:
         self._turn = 0.0
 
     def _first_turn(self, index: int) -> float:
-        return random.random() / self._weights[index] if self._order == "turns" else random.expovariate(1.0)
+        return random.random() / self._weights[index] if self._order == "round-robin" else random.expovariate(1.0)
 
     def _next_turn(self, index: int) -> float:
         # Exponential steps have no memory, so each of the tied instances is equally likely to come next.
-        return self._turn + (1 / self._weights[index] if self._order == "turns" else random.expovariate(1.0))
+        return self._turn + (1 / self._weights[index] if self._order == "round-robin" else random.expovariate(1.0))
 
     def pick(self, failures: FailureTracker, now: float, is_eligible: Callable[[Instance], bool]) -> Instance | None:
         """Return the first instance that ``is_eligible`` accepts. Takes amortized logarithmic time."""
@@ -57,7 +57,7 @@ class CandidateQueue:
             instance = self._instances[index]
             if self._order != "oldest-failure-even-if-ejected" and now < (until := failures.ejected_until(instance)):
                 heappush(ejected, (until, entry))
-            elif self._order != "turns" and failed_at < (latest := failures.last_failure_at(instance)):
+            elif self._order != "round-robin" and failed_at < (latest := failures.last_failure_at(instance)):
                 heappush(ready, (latest, self._next_turn(index), index))
             elif is_eligible(instance):
                 found = instance
