@@ -91,11 +91,6 @@ class InstanceChange(msgspec.Struct, frozen=True, gc=False):
         return self.type == "delete" and self.because not in ("pulled-out", "check-failed")
 
     @property
-    def pulled_out(self) -> bool:
-        """Whether the instance is hidden after the change, regardless of its checks."""
-        return self.hidden or self.because == "pulled-out" if self.health is None else self.health.pulled_out
-
-    @property
     def listed(self) -> bool:
         """Whether lookups list the instance after the change."""
         return self.type != "delete" and not (self.hidden if self.health is None else self.health.hidden)

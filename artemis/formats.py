@@ -97,7 +97,7 @@ COPIES_REWRITTEN: Final = 8
 # - ``Detach``: a lock holder can keep its lock after its instance unregisters;
 # - ``ExtendedToken``, and the issuers of JWTs;
 # - the versions of keys, with their undo and purge;
-# - the lost services, and their dismissal;
+# - the lost services, and their dismissal, also by unregistering the last instance;
 # - ``ReportMissed``: the report of an overloaded member names its cause, and what is to be held.
 
 EXPIRY_GRACE: Final = 9
@@ -105,8 +105,6 @@ EXPIRY_GRACE: Final = 9
 (``State.expiry_clock_ms``)."""
 LOCKS_NEVER_HELD: Final = 9
 """For sessions, locks and primaries, a held lease has expired and a held check has failed (``coordination.holds``)."""
-STORED_LOSSES: Final = 9
-"""Unregistering the last instance of a lost service dismisses the loss (``losses``)."""
 ORIGINS: Final = 9
 """A record keeps the address from which it was registered."""
 ACTORS: Final = 9

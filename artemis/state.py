@@ -383,11 +383,6 @@ class RegistryState(State):
 
     # Changes
 
-    @property
-    def changes_oldest(self) -> int:
-        """The smallest revision whose later changes of local services are all retained."""
-        return self._history.oldest(LOCAL)
-
     def oldest_revision(self, sources: Sources) -> int:
         """The smallest revision whose later changes of ``sources`` are all retained."""
         return self._history.oldest(sources)

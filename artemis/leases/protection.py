@@ -140,10 +140,6 @@ class ProtectionView(NamedTuple):
     held: int
     """Number of held leases of all services."""
 
-    @property
-    def active(self) -> bool:
-        return self.since_ms is not None or bool(self.services)
-
 
 class Population(Protocol):
     """What protection counts: leases, or instances with health checks."""

@@ -225,11 +225,6 @@ class TimerWheel(Generic[T]):
         """Whether a lease may expire at ``clock_ms``. May return false positives, never false negatives."""
         return self._first_slot <= clock_ms >> _SLOT_BITS or self._heap.first(clock_ms) is not None
 
-    @property
-    def queue_length(self) -> int:
-        """Number of queued lease ids, including those of dropped leases."""
-        return len(self._heap) + len(self._slots)
-
     def _queue(self, lease: T) -> None:
         slot = lease.deadline_ms >> _SLOT_BITS
         if slot <= self._current_slot:

@@ -76,7 +76,7 @@ def test_a_warning_draws_a_revision_but_wakes_no_watch(replica):
     replica.probe(A, "n1", "warn", code=429)
     assert (replica.listed(), replica.check(A).verdict, replica.events(1)) == (["a"], "warning", [])
     (change,) = replica.registry.changes_since(1, hidden=True)
-    assert (change.listed, change.pulled_out, change.health.verdict) == (True, False, "warning")
+    assert (change.listed, change.health.pulled_out, change.health.verdict) == (True, False, "warning")
 
 
 def test_a_frozen_view_keeps_the_verdicts_of_its_revision(replica):

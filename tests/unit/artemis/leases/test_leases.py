@@ -24,6 +24,11 @@ def ids(records: Iterable[Record]) -> list[int]:
     return [each.lease_id for each in records]
 
 
+def queue_length(table: LeaseTable) -> int:
+    """Number of queued lease ids, including those of dropped leases."""
+    return len(table._heap) + len(table._slots)
+
+
 def test_a_renewal_under_an_old_stamp_is_not_cut_short() -> None:
     # The renewal began at true lease time 10150 while the step to 10000 was in flight, so its entry says 10000.
     replica = Replica()
@@ -74,11 +79,11 @@ def test_a_renewal_does_not_touch_the_queue() -> None:
     start(table, 1, 1_000)
     for clock_ms in range(500):
         assert table.renew(1, clock_ms)
-    assert table.queue_length == 1
+    assert queue_length(table) == 1
     assert table.take_due(1_200, 10) == []
-    assert table.queue_length == 1
+    assert queue_length(table) == 1
     assert ids(table.take_due(1_699, 10)) == [1]
-    assert table.queue_length == 0
+    assert queue_length(table) == 0
 
 
 def test_registrations_without_end_do_not_grow_the_queue_without_end() -> None:
@@ -88,7 +93,7 @@ def test_registrations_without_end_do_not_grow_the_queue_without_end() -> None:
         if lease_id:
             table.drop(lease_id - 1)
     assert len(table) == 1
-    assert table.queue_length < 2_000
+    assert queue_length(table) < 2_000
     assert ids(table.take_due(2**62, 10)) == [19_999]
 
 
@@ -126,7 +131,7 @@ def test_leases_that_live_and_those_that_are_held_outlast_a_sweep_of_the_queue()
     for lease_id in range(2, 5_000):
         start(table, lease_id, 3_600_000)
         table.drop(lease_id)
-    assert table.queue_length < 3_000
+    assert queue_length(table) < 3_000
     due = ids(table.take_due(2**62, 10_000))
     assert due == [*live[1:], live[0]]
     assert list(table.held.due(2**62, 10)) == [1]

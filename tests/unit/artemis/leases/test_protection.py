@@ -136,7 +136,7 @@ def test_a_renewal_of_a_held_lease_counts_and_ends_protection() -> None:
     assert replica.propose(Renew(lease_ids=leases[:30])) == Renewed(replica.registry.revision)
     assert replica.registry.held("s") == 30
     replica.propose(Renew(lease_ids=leases[30:]))
-    assert replica.registry.protection.active
+    assert replica.registry.protecting
     replica.step(DUE_MS + CHECK_MS)
     assert not replica.registry.protecting
     walk(replica, 2 * DUE_MS - 1)
