@@ -59,15 +59,6 @@ class Tombstone(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
         return len(_encoder.encode(self.stored()))
 
 
-class Loss(msgspec.Struct, frozen=True, gc=False):
-    """The removal of an instance that nobody unregistered."""
-
-    tombstone: Tombstone
-    spelling: str
-    """The service id in its registered letter case. Not in snapshots, so it is in lower case after loading a
-    snapshot."""
-
-
 class Tombstones(Part):
     """The part that holds the tombstones."""
 
@@ -80,9 +71,9 @@ class Tombstones(Part):
         self.complete_since_ms = 0
         """Wall clock from which every removal is known. 0: since the cluster was created."""
         self.size_bytes = 0
-        self.losses: dict[str, Loss] = {}
-        """The services whose latest removal was a loss, the oldest first. Derived from the tombstones. Only the entries
-        of services without instances are sure to be the same on every node. From log format 9,
+        self.losses: dict[str, Tombstone] = {}
+        """By service, the latest removal if nobody unregistered that instance, the oldest first. Only the entries of
+        services without instances are sure to be the same on every node. From log format 9,
         ``artemis.outages.losses`` is used instead."""
 
     def on_register(self, key: InstanceKey) -> None:
@@ -101,7 +92,7 @@ class Tombstones(Part):
             tombstone = Tombstone(
                 record.key, ip, cause, state.at_ms, silent_ms, state.address, revision, state.actor, state.crash
             )
-            self._add(tombstone, instance.service_id)
+            self._add(tombstone)
 
     def on_unregister_missing(self, key: InstanceKey, state: State) -> None:
         # The supervisor of a hung program notices the crash only after the instance has expired.
@@ -112,11 +103,11 @@ class Tombstones(Part):
             self.size_bytes -= tombstone.size
             self._put(msgspec.structs.replace(tombstone, crash=state.crash))
 
-    def _add(self, tombstone: Tombstone, spelling: str | None = None) -> None:
+    def _add(self, tombstone: Tombstone) -> None:
         service_id = tombstone.key.service_id
         self.losses.pop(service_id, None)
         if tombstone.because in ("expired", "check-removed"):
-            self.losses[service_id] = Loss(tombstone, spelling or service_id)
+            self.losses[service_id] = tombstone
         self._put(tombstone)
 
     def _put(self, tombstone: Tombstone) -> None:
@@ -125,7 +116,7 @@ class Tombstones(Part):
         while len(self.by_key) > ROWS_MAX or self.size_bytes > BYTES_MAX:
             _, oldest = self.by_key.popitem(last=False)
             loss = self.losses.get(oldest.key.service_id)
-            if loss is not None and loss.tombstone.key == oldest.key:
+            if loss is not None and loss.key == oldest.key:
                 del self.losses[oldest.key.service_id]
             self.size_bytes -= oldest.size
             self.complete_since_ms = max(self.complete_since_ms, oldest.at_ms)

@@ -185,13 +185,15 @@ class Losses(Part):
         return len(self._catalog.index.service(service_id) or ()) == expired
 
     def _derived(self, state: State) -> list[ServiceLoss]:
-        """The losses that follow from tombstones and checks, when the log enters the format that stores them."""
+        """The losses that follow from tombstones and checks, when the log enters the format that stores them.
+
+        Their service ids are spelled in lower case, because tombstones lack the original letter case.
+        """
         found = []
-        for service_id, each in state.part(Tombstones).losses.items():
+        for service_id, tombstone in state.part(Tombstones).losses.items():
             if not self._catalog.index.service(service_id):
-                tombstone = each.tombstone
                 because: LossCause = "expired" if tombstone.because == "expired" else "check-removed"
-                found.append(ServiceLoss(tombstone.key, each.spelling, because, tombstone.at_ms))
+                found.append(ServiceLoss(tombstone.key, service_id, because, tombstone.at_ms))
         for service_id in filter(self._has_only_expired, self._health.census.expired):
             record = max(self._own_records(service_id), key=_expired_at_ms)
             found.append(ServiceLoss(record.key, service_id, "checks-expired", _expired_at_ms(record)))
@@ -293,8 +295,7 @@ class Losses(Part):
     def advance(self, state: State) -> None:
         if state.enters_format(self.since_format):
             for loss in self._derived(state):
-                # Use the lower-case id on all members: those that loaded a snapshot lack the original letter case.
-                self._put(replace(loss, spelling=loss.key.service_id))
+                self._put(loss)
         if state.enters_format(formats.RETENTION_ON_LEASE_CLOCK):
             self._inherit(state)
         if self._to_review:
