@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from itertools import chain, islice
 from typing import Literal, NamedTuple
 
@@ -160,23 +160,18 @@ class Imports(Part):
                 return self._apply_batch(command, state)
             case MarkImported():
                 return self._mark(command, state)
-            case PutImport():
-                return self._put(command, state)
-            case DeleteImport():
-                return self._delete(command.name, state)
+            case PutImport() | DeleteImport():
+                if reason := self._refusal(command, state):
+                    return Refused(state.revision, reason)
+                return self._put(command, state) if isinstance(command, PutImport) else self._delete(command, state)
 
-    def _put(self, command: PutImport, state: State) -> Imported | Refused:
+    def _refusal(self, command: PutImport | DeleteImport, state: State) -> RefusalReason | None:
         name, former = command.name, self.by_name.get(command.name)
-        if former is None:
-            if reason := self._refusal_of_new(name, state):
-                return Refused(state.revision, reason)
-            self._copies.add_region(name)
-            former = Import(name, command.link, 0, 0)
-        elif former.removing:
-            return Refused(state.revision, "conflict")
-        return Imported(state.revision, self._step(replace(former, link=command.link), state))
-
-    def _refusal_of_new(self, name: str, state: State) -> RefusalReason | None:
+        if isinstance(command, DeleteImport):
+            is_needed = former is not None and any(part.needs_import(name) for part in state.mirroring_parts)
+            return "in-use" if is_needed else None
+        if former is not None:
+            return "conflict" if former.removing else None
         if not is_region_name(name):
             return "invalid"
         if len(self.by_name) >= IMPORTS_MAX:
@@ -186,11 +181,15 @@ class Imports(Part):
         in_use = self._catalog.uses_suffix(name) or any(each.endswith(f"@{name}") for each in ids)
         return "reserved" if in_use else None
 
-    def _delete(self, name: str, state: State) -> Configured | Refused:
-        former = self.by_name.get(name)
-        if former is not None:
-            if any(part.needs_import(name) for part in state.mirroring_parts):
-                return Refused(state.revision, "in-use")
+    def _put(self, command: PutImport, state: State) -> Imported:
+        former = self.by_name.get(command.name)
+        if former is None:
+            self._copies.add_region(command.name)
+            former = Import(command.name, command.link, 0, 0)
+        return Imported(state.revision, self._step(replace(former, link=command.link), state))
+
+    def _delete(self, command: DeleteImport, state: State) -> Configured:
+        if (former := self.by_name.get(command.name)) is not None:
             self._step(replace(former, removing=True, stale=True), state)
         return Configured(state.revision)
 
@@ -202,13 +201,7 @@ class Imports(Part):
 
     def plan(self, step: PutImport | DeleteImport, plan: Plan, state: State) -> RefusalReason | None:
         plan.ledger(LinkLedger).count += 1
-        former = self.by_name.get(step.name)
-        if isinstance(step, DeleteImport):
-            is_needed = former is not None and any(part.needs_import(step.name) for part in state.mirroring_parts)
-            return "in-use" if is_needed else None
-        if former is None:
-            return self._refusal_of_new(step.name, state)
-        return "conflict" if former.removing else None
+        return self._refusal(step, state)
 
     def perform(self, step: PutImport | DeleteImport, state: State) -> Stored:
         existed = step.name in self.by_name
@@ -326,7 +319,7 @@ class Imports(Part):
         for _ in range(count):
             restored, service_count, digest = reader.row(tuple[Import, int, int])
             index = self._copies.add_region(restored.name)
-            for record in _records(reader, service_count, index):
+            for record, _, _ in section.read(reader, service_count, index):
                 if record.source != "import" or state.reserved.region_of(record.service_id) != restored.name:
                     raise DataDamaged(f"snapshot: the import {restored.name!r} holds a record of another source")
             if index.digest != digest:
@@ -338,10 +331,6 @@ class Imports(Part):
         """Mark every link as stale: the lease clock does not show the age of the backup. Cursors stay valid."""
         for each in list(self.by_name.values()):
             self._store(replace(each, stale=True, member=None))
-
-
-def _records(reader: SectionReader, service_count: int, index: ServiceIndex) -> Iterator[Record]:
-    return (record for record, _, _ in section.read(reader, service_count, index))
 
 
 def _exceeds_bounds(writes: list[_Write], index: ServiceIndex, instances_max: int) -> bool:
