@@ -26,9 +26,9 @@ Version = tuple[int, frozenset[int]]
 
 
 class ServiceView:
-    """A service with instances or routes. Valid until the next ``apply``, or forever if it is frozen."""
+    """A service with instances or routes. Valid until the next ``apply``, or forever if it is frozen. Read only."""
 
-    __slots__ = ("_by_name", "_hidden", "_owner", "_place", "_revision", "_routes", "_service_id", "_size", "held")
+    __slots__ = ("_by_name", "_owner", "_place", "_size", "held", "hidden", "revision", "routes", "service_id")
 
     def __init__(
         self,
@@ -42,8 +42,13 @@ class ServiceView:
         routes: Routes | None = None,
     ) -> None:
         """Take ownership of ``by_name``. Only the index whose owner token is ``owner`` may modify the view in place."""
-        self._service_id = service_id
-        self._revision = revision
+        self.service_id = service_id
+        """Service id as the latest registration spelled it."""
+        self.revision = revision
+        """Revision of the last change of this service.
+
+        Equal revisions imply equal listed records and routes, even if the service was removed and created again.
+        """
         self._place = place
         """The region and service (``Record.place``) that most records of this service share."""
         self._by_name: dict[str | InstanceKey, Record] = {} if by_name is None else by_name
@@ -51,66 +56,45 @@ class ServiceView:
         saves a key object for most records."""
         self._size = 0
         """Sum of ``Record.size``. Only the views in an index have it."""
-        self._hidden = hidden
-        self._routes = routes
+        self.hidden = hidden
+        """Lease ids of the instances that lookups do not list, such as drained instances (``Part.hides``)."""
+        self.routes = routes
+        """Route rules and static instances, with canary members not filled in. None unless it is ``routed``."""
         self._owner = owner
         self.held = held
         """Lease ids of the instances that may be dead: their lease or a check is held, or their region's import is
         stale."""
 
     @property
-    def service_id(self) -> str:
-        """Service id as the latest registration spelled it."""
-        return self._service_id
-
-    @property
-    def revision(self) -> int:
-        """Revision of the last change of this service.
-
-        Equal revisions imply equal listed records and routes, even if the service was removed and created again.
-        """
-        return self._revision
-
-    @property
     def version(self) -> Version:
         """A cache key: lookups return the same result for equal versions."""
-        return self._revision, self.held
+        return self.revision, self.held
 
     @property
     def records(self) -> tuple[Record, ...]:
         """A copy of all records that lookups list, in order of first registration."""
-        if not self._hidden:
+        if not self.hidden:
             return tuple(self._by_name.values())
-        return tuple([record for record in self._by_name.values() if record.lease_id not in self._hidden])
+        return tuple([record for record in self._by_name.values() if record.lease_id not in self.hidden])
 
     @property
     def all_records(self) -> tuple[Record, ...]:
         """A copy of all records, including hidden ones, in order of first registration."""
         return tuple(self._by_name.values())
 
-    @property
-    def hidden(self) -> Set[int]:
-        """Lease ids of the instances that lookups do not list, such as drained instances (``Part.hides``)."""
-        return self._hidden
-
     def is_pulled_out(self, record: Record) -> bool:
         """Whether a record of this view is hidden regardless of its checks. See also ``Record.failing``."""
-        return record.lease_id in self._hidden if record.health is None else record.health.pulled_out
+        return record.lease_id in self.hidden if record.health is None else record.health.pulled_out
 
     @property
     def listed(self) -> bool:
         """Whether lookups list an instance."""
-        return len(self._by_name) > len(self._hidden)
+        return len(self._by_name) > len(self.hidden)
 
     @property
     def routed(self) -> bool:
         """Whether the service has groups, rules or static instances, counting deleted ones that are not forgotten."""
-        return self._routes is not None
-
-    @property
-    def routes(self) -> Routes | None:
-        """Route rules and static instances, with canary members not filled in. None unless it is ``routed``."""
-        return self._routes
+        return self.routes is not None
 
     def frozen(self) -> ServiceView:
         """Freeze and return this view. The next write to the service then works on a copy."""
@@ -123,13 +107,13 @@ class ServiceView:
             return self
         self.frozen()
         return ServiceView(
-            self._service_id,
-            self._revision,
+            self.service_id,
+            self.revision,
             self._place,
             self._by_name,
             held=held,
-            hidden=self._hidden,
-            routes=self._routes,
+            hidden=self.hidden,
+            routes=self.routes,
         )
 
     def find(self, key: InstanceKey) -> Record | None:
@@ -159,7 +143,7 @@ class ServiceView:
         if not isinstance(other, ServiceView):
             return NotImplemented
         mine, theirs = (
-            (view._service_id, view._revision, view._hidden, view._routes, list(view._by_name.values()))
+            (view.service_id, view.revision, view.hidden, view.routes, list(view._by_name.values()))
             for view in (self, other)
         )
         return mine == theirs
@@ -298,38 +282,38 @@ class ServiceIndex:
 
     def hides(self, record: Record) -> bool:
         """Whether a stored record is hidden from lookups."""
-        return record.lease_id in self._services[record.place.service_id]._hidden
+        return record.lease_id in self._services[record.place.service_id].hidden
 
     def routes_of(self, service_id: str) -> Routes | None:
         """The routes of a service (canonical id)."""
         service = self._services.get(service_id)
-        return None if service is None else service._routes
+        return None if service is None else service.routes
 
     def hide(self, record: Record, revision: int, *, hidden: bool) -> None:
         """Hide a record from lookups, or show it again."""
         service = self._owned(record.place.service_id)
-        service._revision = revision
+        service.revision = revision
         # Most services never have a hidden record, and an empty set for each would take megabytes.
-        ids = service._hidden if isinstance(service._hidden, set) else set[int]()
+        ids = service.hidden if isinstance(service.hidden, set) else set[int]()
         self.hidden_count += hidden - (record.lease_id in ids)
         if hidden:
             ids.add(record.lease_id)
         else:
             ids.discard(record.lease_id)
-        service._hidden = ids or _NOTHING
+        service.hidden = ids or _NOTHING
 
     def set_routes(self, service_id: str, routes: Routes | None, revision: int) -> None:
         """Replace the routes of a service (canonical id)."""
         if service_id not in self._services:
             self._services[service_id] = ServiceView(service_id, revision, owner=self._owner)
         service = self._owned(service_id)
-        service._revision = revision
-        service._routes = routes
+        service.revision = revision
+        service.routes = routes
 
     def drop_if_empty(self, service_id: str) -> None:
         """Remove a service (canonical id) if it has neither records nor routes."""
         service = self._services.get(service_id)
-        if service is not None and not service._by_name and service._routes is None:
+        if service is not None and not service._by_name and service.routes is None:
             del self._services[service_id]
 
     def move_routes(self, service_id: str, target: ServiceIndex) -> None:
@@ -349,14 +333,14 @@ class ServiceIndex:
         else:
             if service._owner is not self._owner:
                 service = self._owned(key.service_id)
-            if service._service_id != service_id:  # otherwise keep the string that the keys share
-                service._service_id = service_id
-            service._revision = record.revision
+            if service.service_id != service_id:  # otherwise keep the string that the keys share
+                service.service_id = service_id
+            service.revision = record.revision
             if record.place is service._place:
                 service._by_name[record.instance_id] = record
             else:
                 service.add(record)
-        if replaced is not None and service._hidden:
+        if replaced is not None and service.hidden:
             self.hide(replaced, record.revision, hidden=False)
         if hidden:
             self.hide(record, record.revision, hidden=True)
@@ -388,15 +372,15 @@ class ServiceIndex:
         """Remove ``record``, which is stored under ``key``. A service without routes disappears with its last
         instance."""
         service = self._owned(key.service_id)
-        service._revision = revision
+        service.revision = revision
         del service._by_name[service._name(key)]
         if not service._by_name:
             self._id_indexes.pop(key.service_id, None)
         elif key.service_id in self._id_indexes:
             self._id_indexes[key.service_id].remove(key)
-        if service._hidden:
+        if service.hidden:
             self.hide(record, revision, hidden=False)
-        if not service._by_name and service._routes is None:
+        if not service._by_name and service.routes is None:
             del self._services[key.service_id]
         self.instance_count -= 1
         size = record.size
@@ -407,7 +391,7 @@ class ServiceIndex:
     def rebase(self, revision: int) -> None:
         """After a restore, set the revision of every service, so that clients never see it decrease."""
         for service_id in self._services:
-            self._owned(service_id)._revision = revision
+            self._owned(service_id).revision = revision
 
     def freeze(self) -> list[ServiceView]:
         """All services as they are now. Later writes do not change these views."""
@@ -423,13 +407,13 @@ class ServiceIndex:
         """Add a service with all its records, from a snapshot. The index takes over the view."""
         records = service._by_name.values()
         service._owner = self._owner
-        service._hidden = service._hidden or _NOTHING
-        self._services[canonical(service._service_id)] = service
+        service.hidden = service.hidden or _NOTHING
+        self._services[canonical(service.service_id)] = service
         self._digest += digest_of(records)
         self.instance_count += len(records)
         service._size = sum([record.size for record in records])
         self.size_bytes += service._size
-        self.hidden_count += len(service._hidden)
+        self.hidden_count += len(service.hidden)
 
     def _owned(self, service_id: str) -> ServiceView:
         """Return a writable view of a service, copying the stored view first if it is frozen."""
@@ -437,13 +421,13 @@ class ServiceIndex:
         if service._owner is not self._owner:
             size = service._size
             service = ServiceView(
-                service._service_id,
-                service._revision,
+                service.service_id,
+                service.revision,
                 service._place,
                 service._by_name.copy(),
                 self._owner,
-                hidden=set(service._hidden) or _NOTHING,
-                routes=service._routes,
+                hidden=set(service.hidden) or _NOTHING,
+                routes=service.routes,
             )
             service._size = size
             self._services[service_id] = service

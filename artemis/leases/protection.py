@@ -153,11 +153,12 @@ class Population(Protocol):
 class Protection:
     """Decides which leases are held. ``Leases.expire`` carries that out."""
 
-    __slots__ = ("_check_ms", "_expired_of", "_expired_sum", "_expiries", "_services", "_settings", "_table", "_whole")
+    __slots__ = ("_check_ms", "_expired_of", "_expired_sum", "_expiries", "_services", "_table", "_whole", "settings")
 
     def __init__(self, table: Population, state: ProtectionState | None = None) -> None:
         self._table = table
-        self._settings = ProtectionSettings() if state is None else state.settings
+        self.settings = ProtectionSettings() if state is None else state.settings
+        """Change them with ``configure``."""
         self._whole: ProtectionPeriod | None = None if state is None else state.whole
         self._services: dict[str, ProtectionPeriod] = {} if state is None else dict(state.services)
         self._check_ms = 0 if state is None else state.check_ms
@@ -178,16 +179,12 @@ class Protection:
             return "registry"
         return "services" if self._services else None
 
-    @property
-    def settings(self) -> ProtectionSettings:
-        return self._settings
-
     def starts_ms(self) -> list[int]:
         """Since when each protected scope has been protected."""
         return [period.since_ms for period in (self._whole, *self._services.values()) if period is not None]
 
     def state(self) -> ProtectionState:
-        return ProtectionState(self._settings, self._whole, self._services.copy(), list(self._expiries), self._check_ms)
+        return ProtectionState(self.settings, self._whole, self._services.copy(), list(self._expiries), self._check_ms)
 
     def view(self) -> ProtectionView:
         services = tuple(
@@ -195,11 +192,11 @@ class Protection:
             for service_id, scope in self._services.items()
         )
         since_ms = None if self._whole is None else self._whole.since_ms
-        return ProtectionView(self._settings, since_ms, services, self._table.held.count(None))
+        return ProtectionView(self.settings, since_ms, services, self._table.held.count(None))
 
     def configure(self, settings: ProtectionSettings) -> None:
         """Change the settings. If they disable protection, the caller must release every held lease."""
-        self._settings = settings
+        self.settings = settings
         if settings.enabled:
             return
         self._whole = None
@@ -216,24 +213,24 @@ class Protection:
 
         Services are checked first, so that a single protected service does not protect the whole registry.
         """
-        if not self._settings.enabled:
+        if not self.settings.enabled:
             return
-        self._forget_before(clock_ms - self._settings.window_ms)
+        self._forget_before(clock_ms - self.settings.window_ms)
         unprotected = 0
         for service_id, count in due.items():
             if service_id not in self._services:
                 lost = self._expired_of.get(service_id, 0)
-                if count + lost > self._settings.allowance(self._table.count(service_id) + lost):
+                if count + lost > self.settings.allowance(self._table.count(service_id) + lost):
                     self._enter(service_id, clock_ms)
                 else:
                     unprotected += count
         lost = self._expired_sum
-        if self._whole is None and unprotected + lost > self._settings.allowance(self._table.count(None) + lost):
+        if self._whole is None and unprotected + lost > self.settings.allowance(self._table.count(None) + lost):
             self._enter(None, clock_ms)
 
     def on_expired(self, expired: Mapping[str, int], clock_ms: int) -> None:
         """Count leases that expired at their deadline, given by service."""
-        if self._settings.enabled:
+        if self.settings.enabled:
             for service_id, count in expired.items():
                 self._expiries.append(Expiry(clock_ms, service_id, count))
                 self._count(service_id, count)
@@ -250,7 +247,7 @@ class Protection:
         if not self.review_due(clock_ms):
             return []
         self._check_ms = clock_ms + CHECK_MS
-        self._forget_before(clock_ms - self._settings.window_ms)
+        self._forget_before(clock_ms - self.settings.window_ms)
         held_by_services = 0
         for service_id, scope in list(self._services.items()):
             held = self._table.held.count(service_id)
@@ -269,11 +266,11 @@ class Protection:
         """The updated scope, or None if its protection ends."""
         if held == 0:
             return None
-        if held > self._settings.allowance(leases):
+        if held > self.settings.allowance(leases):
             return ProtectionPeriod(scope.since_ms)
         if scope.calm_since_ms is None:
             return ProtectionPeriod(scope.since_ms, clock_ms)
-        return scope if clock_ms - scope.calm_since_ms < self._settings.window_ms else None
+        return scope if clock_ms - scope.calm_since_ms < self.settings.window_ms else None
 
     def _enter(self, service_id: str | None, clock_ms: int) -> None:
         if not self.active:
