@@ -137,9 +137,6 @@ class Disk(Protocol):
     def append(self, name: str) -> AppendFile:
         """Open the file for appending. Create it if necessary."""
 
-    def truncate(self, name: str, size: int) -> None:
-        """Durably truncate the file to ``size`` bytes."""
-
     def rename(self, old: str, new: str) -> None:
         """Rename a file. Replaces ``new`` if it exists."""
 

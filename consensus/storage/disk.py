@@ -137,17 +137,6 @@ class FileDisk:
         self.verify()
         return _File(os.open(path, flags, 0o600), path, self._on_lost)
 
-    def truncate(self, name: str, size: int) -> None:
-        """Cut the file to ``size`` bytes, durably."""
-        descriptor = os.open(self._file(name), os.O_WRONLY | os.O_CLOEXEC)
-        try:
-            self._forget(name)
-            os.ftruncate(descriptor, size)
-            self._remember(name)
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
-
     def rename(self, old: str, new: str) -> None:
         """Rename a file."""
         self._forget(old)
@@ -212,12 +201,12 @@ class ThreadDiskQueue:
     After ``close``, or when the loop is closed, no ``done`` is called and no job runs, as if the process had ended.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, *, name: str = "disk") -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._closed = False
         # A daemon, so that a process which ends without ``close`` does not wait for its disk.
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._thread = threading.Thread(target=self._run, name="disk", daemon=True)
         self._thread.start()
 
     def submit(self, job: Callable[[], T], done: Callable[[T | BaseException], None]) -> None:

@@ -59,7 +59,6 @@ class Recovery:
 
     cut_bytes: int
     """Size of the torn write that was truncated. It was never acknowledged."""
-    segments: int
     created: bool
 
 
@@ -96,7 +95,7 @@ class Journal:
         for command, index, _term in self._entries:
             if command[:1] == MEMBERS:
                 self.configurations.append(index, command)
-        self.recovery = Recovery(recovered.cut_bytes, len(state.segments), recovered.created)
+        self.recovery = Recovery(recovered.cut_bytes, recovered.created)
         self.lsn = 0
         """Log sequence number: how many records this process has queued."""
         self.synced_lsn = 0

@@ -55,20 +55,12 @@ def test_names_follow_creation_rename_and_removal(disk: Disk) -> None:
     assert disk.read("a") == b"new"
 
 
-def test_truncate_cuts_and_appending_goes_on_behind_the_cut(disk: Disk) -> None:
-    write(disk, "a", b"0123456789")
-    disk.truncate("a", 4)
-    write(disk, "a", b"new")
-    assert disk.read("a") == b"0123new"
-
-
 @pytest.mark.parametrize(
     "call",
     [
         lambda disk: disk.read("none"),
         lambda disk: disk.read_range("none", 0, 1),
         lambda disk: disk.size("none"),
-        lambda disk: disk.truncate("none", 0),
         lambda disk: disk.rename("none", "a"),
         lambda disk: disk.remove("none"),
     ],

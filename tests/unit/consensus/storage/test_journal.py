@@ -436,4 +436,4 @@ def test_an_unfinished_first_segment_is_begun_again() -> None:
     else:
         pytest.fail("never opened")
     disk.kill()
-    assert open_journal(disk).recovery.segments == 1
+    assert len(open_journal(disk)._writer.state.segments) == 1
