@@ -10,28 +10,14 @@ The lettered *hazards* are known failure modes of PySyncObj, listed in ``consens
 
 from __future__ import annotations
 
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from artemis.consensus.messages import AppendEntries, LogEntry
+from artemis.consensus.storage.journal import Journal
 
 
 class SafetyViolation(RuntimeError):
     """Two nodes contradict each other about committed data. The node stops, since continuing could lose writes."""
-
-
-class ReadOnlyLog(Protocol):
-    """The read-only view of the log that ``check`` needs."""
-
-    @property
-    def first_index(self) -> int:
-        """Index of the first entry."""
-
-    @property
-    def last_index(self) -> int:
-        """Index of the last entry."""
-
-    def term_at(self, index: int) -> int | None:
-        """Term of an entry, or None if the log does not hold it."""
 
 
 class ReplyFields(NamedTuple):
@@ -52,7 +38,7 @@ class AppendDecision(NamedTuple):
     """Entries to append. The logs agree up to the entry before them."""
 
 
-def check(message: AppendEntries, log: ReadOnlyLog, commit_index: int) -> AppendDecision:
+def check(message: AppendEntries, log: Journal, commit_index: int) -> AppendDecision:
     """Check one AppendEntries message against ``log``. Raises ``SafetyViolation`` if it contradicts committed
     entries."""
     prev_index, prev_term, entries = message.prev_index, message.prev_term, message.entries
@@ -79,7 +65,7 @@ def check(message: AppendEntries, log: ReadOnlyLog, commit_index: int) -> Append
     return AppendDecision(ReplyFields(verified + 1, True, False), min(message.commit_index, verified), entries[new:])
 
 
-def _first_index_of_conflict(log: ReadOnlyLog, index: int, commit_index: int) -> int:
+def _first_index_of_conflict(log: Journal, index: int, commit_index: int) -> int:
     """Return the first index of the conflicting term, from which the leader should resend. This skips a long divergent
     tail in one step instead of one entry per heartbeat (hazard N5; Raft paper, end of 5.3)."""
     if index <= commit_index:

@@ -27,7 +27,7 @@ from artemis.consensus.members import MEMBERS, Configuration, Configurations
 from artemis.consensus.messages import LogEntry
 from artemis.consensus.storage import recovery
 from artemis.consensus.storage.records import COMMAND_BYTES_MAX, Admit, Base, Record, Reset, Start, Truncate, Vote
-from artemis.consensus.storage.segments import SegmentWriter
+from artemis.consensus.storage.segments import JournalState, SegmentWriter
 
 SEGMENT_BYTES: Final = 64 * 1024 * 1024
 
@@ -347,20 +347,20 @@ class Journal:
         self._in_flight_low, self._pending_low = min(self._in_flight_low, self._pending_low), _NO_INDEX
         self.syncing = True
         state, old = self._writer.state, self._writer
-        target = recovery.RebuildTarget(
+        target = JournalState(
             cluster=state.cluster,
             node_id=state.node_id,
             journal_id=self.journal_id,
-            entries=list(self._entries),
             term=self._term,
             voted_for=self._voted_for,
             incarnation=self.incarnation,
             founders=tuple(sorted(self.founders.items())),
         )
+        entries = list(self._entries)
 
         def job() -> SegmentWriter:
             old.abandon()
-            return recovery.rebuild(self._disk, target, old.segment_bytes)
+            return recovery.rebuild(self._disk, target, entries, old.segment_bytes)
 
         queue.submit(job, partial(self._repaired, self.lsn, done))
 

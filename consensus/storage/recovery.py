@@ -256,40 +256,29 @@ def damaged(name: str, offset: int, reason: str) -> DataDamaged:
     )
 
 
-@dataclass(frozen=True, slots=True)
-class RebuildTarget:
-    """A copy of the in-memory journal, which ``rebuild`` writes to disk."""
+def rebuild(disk: Disk, target: JournalState, entries: list[LogEntry], segment_bytes: int) -> SegmentWriter:
+    """Make the disk hold ``target`` and ``entries``, which are a copy of the in-memory journal.
 
-    cluster: str
-    node_id: str
-    journal_id: bytes
-    entries: list[LogEntry]
-    term: int
-    voted_for: str | None
-    incarnation: int
-    founders: tuple[tuple[str, bytes], ...]
-
-
-def rebuild(disk: Disk, target: RebuildTarget, segment_bytes: int) -> SegmentWriter:
-    """Make the disk hold ``target``. Raises ``OSError`` if the disk still fails, ``DataDamaged`` if data is lost."""
+    Raises ``OSError`` if the disk still fails, ``DataDamaged`` if data is lost.
+    """
     found = recover(disk, cluster=target.cluster, node_id=target.node_id, new_journal_id=target.journal_id)
     writer = SegmentWriter(disk, found.state, segment_bytes)
     try:
-        writer.append(missing_records(found.state, found.entries, target))
+        writer.append(_missing_state(found.state, target) + _missing_entries(found.entries, entries))
         return writer
     except BaseException:
         writer.close()
         raise
 
 
-def missing_records(state: JournalState, on_disk: list[LogEntry], target: RebuildTarget) -> list[Record]:
-    """Return the records that turn the log on disk into ``target``."""
+def _missing_state(state: JournalState, target: JournalState) -> list[Record]:
+    """Return the records that give the journal on disk the incarnation, vote and founders of ``target``."""
     records: list[Record] = [Start(target.incarnation)]
     if (state.term, state.voted_for) != (target.term, target.voted_for):
         records.append(Vote(target.term, target.voted_for))
     if state.founders != target.founders:
         records.append(Admit(target.founders))
-    return records + _missing_entries(on_disk, target.entries)
+    return records
 
 
 def _missing_entries(on_disk: list[LogEntry], wanted: list[LogEntry]) -> list[Record]:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -34,8 +33,7 @@ _TRAILER = struct.Struct("<Q32s8s")
 _HEADER_BYTES_MAX: Final = 64 * 1024 * 1024
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotHeader:
+class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """Describes the state after entry ``index`` of ``term``.
 
     ``previous`` and ``last`` are the entries ``index - 1`` and ``index``. PySyncObj needs them at the start of the log.
@@ -58,18 +56,7 @@ class SnapshotHeader:
 
 
 _encoder = msgspec.msgpack.Encoder()
-
-
-class _Fields(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    cluster: str
-    index: int
-    term: int
-    previous: LogEntry
-    last: LogEntry
-    members: Configuration | None = None
-
-
-_decoder = msgspec.msgpack.Decoder(_Fields)
+_decoder = msgspec.msgpack.Decoder(SnapshotHeader)
 
 
 class SnapshotFramer:
@@ -130,7 +117,7 @@ def verify(disk: Disk, name: str, *, keep_state: bool) -> tuple[SnapshotHeader, 
     if version != FORMAT_VERSION:
         raise UnsupportedFormat(name, f"its file format is {version}, this version reads {FORMAT_VERSION}")
     try:
-        return SnapshotHeader(*msgspec.structs.astuple(_decoder.decode(fields))), bytes(state)
+        return _decoder.decode(fields), bytes(state)
     except InvalidInput as exc:
         raise _damaged(name, f"header: {exc}") from exc
     except (msgspec.DecodeError, ValueError) as exc:
@@ -170,7 +157,7 @@ def check_format(disk: Disk, name: str) -> None:
 def _is_known_header(disk: Disk, name: str, length: int) -> bool:
     try:
         _decoder.decode(disk.read_range(name, _START.size, min(length, _HEADER_BYTES_MAX)))
-    except (msgspec.DecodeError, ValueError):
+    except (msgspec.DecodeError, ValueError, InvalidInput):
         return False
     return True
 
