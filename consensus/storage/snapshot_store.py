@@ -20,7 +20,7 @@ from artemis.consensus.messages import LogEntry
 from artemis.consensus.storage import formats, snapshot_file
 from artemis.consensus.storage.recovery import REPLACE
 from artemis.consensus.storage.snapshot_file import SnapshotFramer, SnapshotHeader, state_of
-from artemis.consensus.storage.snapshot_writer import WRITING, SnapshotReceiver, SnapshotWriter
+from artemis.consensus.storage.snapshot_writer import WRITING, OnReceived, SnapshotReceiver, SnapshotWriter
 from artemis.errors import DataDamaged, InvalidInput
 
 log = logging.getLogger("artemis.consensus")
@@ -190,7 +190,7 @@ class SnapshotStore:
         self._receiver = SnapshotReceiver(self._disk, index, term, total, queue, name, self._verify_received)
         return self._receiver
 
-    def _verify_received(self, receiver: SnapshotReceiver) -> None:
+    def _verify_received(self, receiver: SnapshotReceiver, done: OnReceived) -> None:
         """Check a complete file, and make it the newest snapshot."""
 
         def job() -> tuple[SnapshotHeader, bytes, bool]:
@@ -207,12 +207,12 @@ class SnapshotStore:
                 self._receiver = None
             if isinstance(result, BaseException):
                 receiver.abandon()
-                receiver.done(result)
+                done(result)
                 return
             header, state, kept = result
             if kept:
                 self._published(header, receiver.total, receiver.queue)
-            receiver.done((header, state))
+            done((header, state))
 
         receiver.queue.submit(job, finished)
 

@@ -20,7 +20,7 @@ SYNC_BYTES: Final = 8 * 1024 * 1024
 """Bytes between two syncs of an unfinished file. On ext4 the journal's fdatasync may wait for dirty pages of other
 files, so they must not pile up."""
 
-Received = tuple[SnapshotHeader, bytes]
+OnReceived = Callable[[tuple[SnapshotHeader, bytes] | BaseException], None]
 
 
 class _TemporaryFile:
@@ -125,7 +125,7 @@ class SnapshotReceiver:
         total: int,
         queue: DiskQueue,
         name: str,
-        verify: Callable[[SnapshotReceiver], None],
+        verify: Callable[[SnapshotReceiver, OnReceived], None],
     ) -> None:
         self.name = name
         self.index = index
@@ -135,7 +135,6 @@ class SnapshotReceiver:
         self.next_offset = 0
         """Offset of the next chunk. Everything before it is written or queued."""
         self.failed = False
-        self.done: Callable[[Received | BaseException], None] = _unexpected_completion
         self._verify = verify
         self.finishing = False
         self._file = _TemporaryFile(disk, name)
@@ -169,7 +168,7 @@ class SnapshotReceiver:
         self.queue.submit(lambda: self._write(data), written)
         return True
 
-    def finish(self, done: Callable[[Received | BaseException], None]) -> None:
+    def finish(self, done: OnReceived) -> None:
         """Check the complete snapshot, and make it the newest on disk. Raises ``RuntimeError`` if bytes are missing.
 
         ``done`` gets (header, state), or ``DataDamaged``; then request the snapshot again from offset 0. A snapshot
@@ -178,11 +177,10 @@ class SnapshotReceiver:
         if self.failed or self.finishing or self.next_offset != self.total:
             raise RuntimeError("the snapshot is not complete")
         self.finishing = True
-        self.done = done
 
         def sealed(result: BaseException | None) -> None:
             if result is None:
-                self._verify(self)
+                self._verify(self, done)
             else:
                 self.abandon()
                 done(result)
@@ -204,7 +202,3 @@ class SnapshotReceiver:
 def _raise_if_failed(result: BaseException | None) -> None:
     if result is not None:
         raise result
-
-
-def _unexpected_completion(_result: Received | BaseException) -> None:
-    raise RuntimeError("nobody waits for this snapshot")
