@@ -34,7 +34,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from artemis.cluster.backup import JUMP
 from artemis.consensus.durability import Outbox
 from artemis.consensus.environment import Clock
 from artemis.consensus.identities import Identities
@@ -43,6 +42,7 @@ from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.rollback_detection import GENERATION
 from artemis.consensus.settings import StartPolicy
 from artemis.consensus.storage.journal import Journal
+from artemis.registry import RESTORE_GAP
 
 log = logging.getLogger("artemis.consensus")
 
@@ -125,7 +125,7 @@ class Bootstrap:
     @property
     def _is_restored(self) -> bool:
         """True if the data is a restored backup that has not bootstrapped a cluster yet."""
-        return JUMP <= self.core.term < GENERATION
+        return RESTORE_GAP <= self.core.term < GENERATION
 
     @property
     def _may_rejoin(self) -> bool:

@@ -19,7 +19,7 @@ from artemis.consensus.bootstrap import Bootstrap
 from artemis.consensus.deadline import Deadline
 from artemis.consensus.environment import Clock
 from artemis.consensus.leadership import TRANSFER_TIMEOUT_MS, Leadership
-from artemis.consensus.members import Address, ConfigChange, Configuration, apply_change, format_address
+from artemis.consensus.members import ConfigChange, Configuration, apply_change, format_address
 from artemis.consensus.membership import Membership
 from artemis.consensus.messages import ChangeMembers, MembersReply
 from artemis.consensus.raft.core import RaftCore
@@ -183,7 +183,7 @@ class MemberChanges:
         leads, found = core.role == "leader", []
         for member in sorted(core.configuration.members, key=lambda member: member.node_id):
             node_id = member.node_id
-            own, address = node_id == core.node_id, member.address or self._address_of(node_id)
+            own, address = node_id == core.node_id, member.address or self.membership.address_of(node_id)
             stored = core.journal.last_index if own else core.match_index(node_id)
             behind = core.journal.last_index - stored if leads and stored else None
             text = None if address is None else format_address(address)
@@ -208,7 +208,7 @@ class MemberChanges:
             if change.verb == "lead":
                 self._transfer_leadership_to(change.node_id)
                 return MembersReply(number, "done")
-            wanted = apply_change(config, change, self._address_of)
+            wanted = apply_change(config, change, self.membership.address_of)
             is_transferring = self.leadership.is_transferring
             reason = "a leadership transfer is in progress" if is_transferring else self.membership.change_blocker()
             if wanted != config and reason is None:
@@ -225,7 +225,7 @@ class MemberChanges:
         core = self.core
         if change.verb == "promote" and not self._is_caught_up(change.node_id, self.clock()):
             raise _RetryLater(f"{change.node_id} has not caught up yet, or does not respond")
-        if change.verb == "add" and self._address_of(core.node_id) is None:
+        if change.verb == "add" and self.membership.address_of(core.node_id) is None:
             raise InvalidInput(
                 "id", f"{core.node_id} does not listen for other members: set its peers and raft_listen first"
             )
@@ -256,9 +256,6 @@ class MemberChanges:
         if not self.leadership.is_transferring:
             self.leadership.transfer_leadership(TRANSFER_TIMEOUT_MS, lambda: None, node_id, chosen=True)
         raise _RetryLater(f"{node_id} has not taken over leadership from {core.node_id} yet")
-
-    def _address_of(self, node_id: str) -> Address | None:
-        return self.membership.address_of(node_id)
 
     def _is_responsive(self, peer: str, now: float) -> bool:
         return now - self.core.last_response_at(peer) < self.core.elections.timeout

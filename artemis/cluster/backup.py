@@ -42,8 +42,6 @@ MAGIC = b"ARTEMISB"
 FORMAT = 2
 FORMAT_WITHOUT_MEMBERS = 1
 
-JUMP = RESTORE_GAP
-
 _UPGRADE_ENTRIES_MAX = 100_000
 """Bounds the upgrade of an old backup. Any work that is left stays queued in the state, and the new cluster does it."""
 
@@ -217,8 +215,8 @@ def initial_state(backup: Backup, hold: int | None = None) -> InitialState:
     registry.start_new_cluster(backup.label.at_ms)
     # Members whose restored states differ must not bootstrap together, so the term covers what the state depends on:
     # the backup, the new format, and whether this version has migrated the data.
-    variant = int.from_bytes(backup.checksum[:4]) + log_format + (JUMP // 2 if is_migrated else 0)
-    return InitialState(registry.freeze(), JUMP + variant % JUMP)
+    variant = int.from_bytes(backup.checksum[:4]) + log_format + (RESTORE_GAP // 2 if is_migrated else 0)
+    return InitialState(registry.freeze(), RESTORE_GAP + variant % RESTORE_GAP)
 
 
 def _upgrade(registry: Registry, log_format: int, at_ms: int) -> None:

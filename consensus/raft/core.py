@@ -33,10 +33,9 @@ from artemis.consensus.raft.staleness import StalenessBound
 from artemis.consensus.raft.syncobj import PeerNode, TypedSyncObj
 from artemis.consensus.settings import Limits, Timing
 from artemis.consensus.status import UNKNOWN_US, Role
+from artemis.consensus.storage.formats import NO_OP, REGULAR
 from artemis.consensus.storage.journal import Journal
 
-REGULAR = b"\x00"
-NO_OP = b"\x01"
 APPLY_ENTRY_BYTES = 256
 """Fixed cost of an entry, counted against ``Limits.apply_bytes``: even an empty entry takes time to apply."""
 APPLY_INSTANCE_BYTES = 128

@@ -50,25 +50,6 @@ PRIVATE_METHODS: Final = (
     "_SyncObj__tryLogCompaction",
     "_checkCommandsToApply",
 )
-PRIVATE_FIELDS: Final = (
-    "_SyncObj__lastResponseTime",
-    "_SyncObj__newAppendEntriesTime",
-    "_SyncObj__noopIDx",
-    "_SyncObj__numOneSecondDumps",
-    "_SyncObj__otherNodes",
-    "_SyncObj__raftCommitIndex",
-    "_SyncObj__raftCurrentTerm",
-    "_SyncObj__raftElectionDeadline",
-    "_SyncObj__raftLastApplied",
-    "_SyncObj__raftLeader",
-    "_SyncObj__raftMatchIndex",
-    "_SyncObj__raftNextIndex",
-    "_SyncObj__readonlyNodes",
-    "_SyncObj__serializer",
-    "_SyncObj__startTime",
-    "_SyncObj__votedForNodeId",
-    "_poller",
-)
 
 
 def activate(clock: Clock, rng: Random) -> None:
@@ -127,13 +108,6 @@ def check() -> None:
         raise RuntimeError(f"pysyncobj lacks the methods {', '.join(missing)}")
 
 
-def check_instance(core: SyncObj) -> None:
-    """Raise ``RuntimeError`` if ``core`` lacks a field that is used here."""
-    missing = [name for name in PRIVATE_FIELDS if not hasattr(core, name)]
-    if missing:
-        raise RuntimeError(f"pysyncobj objects lack the fields {', '.join(missing)}")
-
-
 check()
 _syncobj.createJournal = _create_journal
 
@@ -172,6 +146,7 @@ class _NodeByName(dict[str, PeerNode]):
 class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
     """One node's Raft state, without guards. All calls come from one thread."""
 
+    # The library's private fields in use. The constructor checks that they exist.
     _SyncObj__lastResponseTime: dict[PeerNode, float]
     _SyncObj__newAppendEntriesTime: float
     _SyncObj__noopIDx: int
@@ -185,8 +160,10 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
     _SyncObj__raftMatchIndex: dict[PeerNode, int]
     _SyncObj__raftNextIndex: dict[PeerNode, int]
     _SyncObj__readonlyNodes: NodeList
+    _SyncObj__serializer: NoSerializer
     _SyncObj__startTime: float
     _SyncObj__votedForNodeId: str | None
+    _poller: NoPoller
 
     def __init__(
         self,
@@ -222,7 +199,8 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
             raftMinTimeout=timing.election_timeout_ms_min / 1000,
         )
         super().__init__(PeerNode(node_id), [], conf, transport=CallbackTransport(outgoing))
-        check_instance(self)
+        if missing := [name for name in TypedSyncObj.__annotations__ if not hasattr(self, name)]:
+            raise RuntimeError(f"pysyncobj objects lack the fields {', '.join(missing)}")
         self._conf = conf
         self._poller = NoPoller()
         self._SyncObj__serializer = NoSerializer()

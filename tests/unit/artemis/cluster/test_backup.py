@@ -19,13 +19,13 @@ from artemis.api.programs.cli import tools
 from artemis.catalog.commands import Renew
 from artemis.changes import Change, Compacted
 from artemis.cluster import backup
-from artemis.cluster.backup import JUMP, Backup
+from artemis.cluster.backup import Backup
 from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT as HELD
 from artemis.commands import LOG_FORMAT
 from artemis.consensus.storage.restore import restore
 from artemis.errors import DataDamaged, InvalidInput
 from artemis.leases.protection import ProtectionSettings
-from artemis.registry import Registry
+from artemis.registry import RESTORE_GAP, Registry
 from artemis.traffic.edits import Begin, Manage
 from artemis.traffic.model import Author, Target
 from tests.simulation.harness.disk import SimDisk
@@ -117,7 +117,7 @@ def test_whoever_knows_the_former_cluster_reads_anew() -> None:
     former.register(instance("billing"))  # lost
     again = begun(found)
     assert again.changes_since(former.registry.revision) == Compacted(again.revision)
-    assert again.revision >= former.registry.revision + JUMP - 1
+    assert again.revision >= former.registry.revision + RESTORE_GAP - 1
     assert again.history() == list[Change]()
     restored = Replica()
     restored.registry = again
