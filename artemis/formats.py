@@ -33,7 +33,7 @@ CHANGE_DETAILS: Final = 4
 HIDDEN_IN_DIGEST: Final = 4
 """The digest covers the number of hidden records."""
 
-# Format 5 spreads a pull-out of very many instances over several entries (``management.sweep``).
+# Format 5 spreads a pull-out of very many instances over several entries (``traffic.sweep``).
 
 HIDDEN_IN_SNAPSHOT: Final = 5
 """A snapshot stores which records are hidden. Earlier formats recompute this from the pull-outs on load."""
@@ -49,7 +49,7 @@ MANAGEMENT_LIMIT_OF_RESULT: Final = 6
 """The size limit of the management plane includes what a command may add. Earlier formats checked only the existing
 size."""
 WIDE_TARGETS: Final = 6
-"""A pull-out may cover a zone of all services, or a machine by the host of a URL (``management.model``)."""
+"""A pull-out may cover a zone of all services, or a machine by the host of a URL (``traffic.model``)."""
 MACHINE_IN_TOMBSTONE: Final = 6
 """The tombstone of an instance without an IP address names its machine instead."""
 RING_PER_SOURCE: Final = 6
@@ -69,7 +69,7 @@ NAMED_SECTIONS: Final = 6
 
 TARGET_ALIASES: Final = 7
 """In a pull-out, an empty region is equivalent to the members' region, and an instance id also covers its worker
-processes (``worker_ids``)."""
+processes (``catalog.worker_ids``)."""
 SEPARATE_FOREIGN_QUOTA: Final = 7
 """The per-instance quota applies separately to an instance and to its Consul or Eureka registration, not to their
 sum."""
@@ -108,7 +108,7 @@ LOCKS_NEVER_HELD: Final = 9
 ORIGINS: Final = 9
 """A record keeps the address from which it was registered."""
 ACTORS: Final = 9
-"""A proposal may carry its authenticated actor, which the histories store (``attribution``)."""
+"""A proposal may carry its authenticated actor, which the histories store (``access.attribution``)."""
 REVISION_IN_TOMBSTONE: Final = 9
 """A tombstone has the revision of its removal."""
 
@@ -134,40 +134,42 @@ FAILURE_ORDER: Final = 11
 # Format 12, written by version 0.9.0.
 
 DECLARED_HOSTS: Final = 12
-"""A Consul node may be declared to be the host with its address (``nodes.hosts``)."""
+"""A Consul node may be declared to be the host with its address (``consul.hosts``)."""
 FORGETTING: Final = 12
-"""Unused groups and deleted route rules are forgotten, with their empty services (``management.retention``)."""
+"""Unused groups and deleted route rules are forgotten, with their empty services (``traffic.retention``)."""
 RESERVED_MOVES: Final = 12
 """A new address of a Consul node reserves the bytes that its services will gain, in the shares of their teams
-(``nodes.sweep``)."""
+(``consul.sweep``)."""
 CRASHES: Final = 12
 """An unregistration may report a crash, which its change and its tombstone store (``UnregisterCrashed``)."""
 INTERRUPTIONS: Final = 12
 """The state records the services whose last serving instance has failed. A dismissal ends that too
-(``interruptions``)."""
+(``outages.interruptions``)."""
 
 # Format 13, written by version 0.10.0, adds ``RenewService`` and ``RestoreUnchangedKeys``.
 
 BACKUP_MEMBERS: Final = 13
-"""A backup names the members of its cluster (``backup``)."""
+"""A backup names the members of its cluster (``cluster.backup``)."""
 KEY_GRANTS: Final = 13
 """The state records the revision at which each token last gained key prefixes (``Access.key_grants``)."""
 MINIMUM_OF_ADDRESSES: Final = 13
 """The minimum of a pull-out counts distinct addresses with a weight and a share, not instances
-(``management.minimum``)."""
+(``traffic.minimum``)."""
 PULL_OUTS_BY_AUTHOR: Final = 13
-"""A target has one pull-out for each author, and a bring-back ends that of its author first (``management.part``)."""
+"""A target has one pull-out for each author, and a bring-back ends that of its author first (``traffic.part``)."""
 ACCESS_IN_SETS: Final = 13
-"""A set of ``artemis apply`` may own tokens and issuers, and a transaction may change issuers (``ownership``)."""
+"""A set of ``artemis apply`` may own tokens and issuers, and a transaction may change issuers
+(``apply.ownership``)."""
 HOST_COVERS_ADDRESS: Final = 13
 """The checks and the maintenance mode of a declared host also apply to the instances on the node that is named after
 its address (``ConsulNodes.effective``)."""
 OUTAGES: Final = 13
-"""Any outage can be dismissed (``dismissals``), but not by the report of a crash. A failover suspends a loss or an
-interruption for as long as it lasts, and no longer prevents or ends an interruption. An instance that
-served last stays the last one while its status is not ``up``."""
+"""Any outage can be dismissed (``outages.dismissals``), but not by the report of a crash. A failover suspends a loss or
+an interruption for as long as it lasts, and no longer prevents or ends an interruption. An instance that served last
+stays the last one while its status is not ``up``."""
 WALL_TIMES: Final = 13
-"""The state records the pauses of the lease clock, so that past times on it can be reported (``wall_times``)."""
+"""The state records the pauses of the lease clock, so that past times on it can be reported
+(``leases.wall_times``)."""
 AFFECTED_LOCKS: Final = 13
 """A change of an instance queues the locks that it can affect for review, not all locks of its service. Snapshots and
 digests contain that queue (``coordination.locks``)."""

@@ -36,7 +36,7 @@ class MemberQueries:
     """Sends the queries of one node, and serves those of its peers."""
 
     def __init__(self, send: Callable[[str, Message], None], can_query: Callable[[str], bool]) -> None:
-        """``can_query``: whether a peer is connected, and its version knows queries."""
+        """``can_query``: whether a peer is connected, and the format gate accepts it."""
         self.handler: QueryHandler | None = None
         self._send = send
         self._can_query = can_query

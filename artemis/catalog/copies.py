@@ -61,7 +61,7 @@ class Copies:
         self.by_epoch: dict[int, Record] = {}
         """Imported records by ``lease_id``. Read only."""
         self.up = Counter[str]()
-        """Number of listed and available instances of each imported service. Read only."""
+        """Number of serving instances of each imported service. Read only."""
         self.up_but_held = Counter[str]()
         """Per service, how many of the instances counted in ``up`` are marked as held. Read only."""
         self.marked: dict[str, dict[int, Record]] = {}

@@ -167,14 +167,14 @@ def decode(data: bytes | ByteSource) -> Backup:
 
 def summarize(label: Label, registry: Registry) -> Summary:
     """Describe the backup of ``registry``. The cost does not depend on the number of instances."""
-    management = registry.traffic
+    traffic = registry.traffic
     counts = {
         "services": registry.service_count,
         "instances": registry.instance_count,
-        "operations": len(management.operations),
-        "groups": len(management.routing.groups),
-        "route_rules": len(management.routing.rules),
-        "logical_instances": len(management.routing.logical),
+        "operations": len(traffic.operations),
+        "groups": len(traffic.routing.groups),
+        "route_rules": len(traffic.routing.rules),
+        "logical_instances": len(traffic.routing.logical),
         "tokens": len(registry.tokens),
         "keys": len(registry.keys.by_name),
         "locks": len(registry.locks.by_name),

@@ -181,13 +181,13 @@ def _is_removed(record: Record, job: Job) -> bool:
 
 def _remove(record: Record, address: str | None, state: State) -> None:
     """Unregister an instance. Its maintenance mode ends with it; an operator's pull-out does not."""
-    management, target = state.part(Traffic), instance_target(record.key)
+    traffic, target = state.part(Traffic), instance_target(record.key)
     state.address = address
     state.part(Catalog).remove(record, "unregistered", state)
-    row = management.operations.get(target)
+    row = traffic.operations.get(target)
     if row is not None and any(each.name == SERVICE_MAINTENANCE for each in row.operations):
         by = Author(client=address or "", at_ms=state.at_ms)
-        management.perform(Manage((End(target, SERVICE_MAINTENANCE),), by), state)
+        traffic.perform(Manage((End(target, SERVICE_MAINTENANCE),), by), state)
     state.address = None
 
 

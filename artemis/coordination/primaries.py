@@ -73,7 +73,7 @@ class Primaries(Part):
         """The instances that could replace the primary of a service now, the next one first."""
         election = self.elections.get(service_id)
         if election is not None and election.kind == "cluster":
-            yield from (key for key in self._available(service_id, state) if key != election.primary)
+            yield from (key for key in self._serving_keys(service_id, state) if key != election.primary)
         elif (lock := self._locks.by_name.get(primary_lock(service_id))) is not None:
             yield from (claim.instance for claim in self._locks.eligible_waiters(lock, state) if claim.instance)
 
@@ -84,7 +84,7 @@ class Primaries(Part):
         """
         return self._roles.as_registered(record)
 
-    def _available(self, service_id: str, state: State) -> Iterator[InstanceKey]:
+    def _serving_keys(self, service_id: str, state: State) -> Iterator[InstanceKey]:
         """The serving instances of a service, the longest-registered first, except that held instances come last."""
         held = []
         for record in self._catalog.index.service(service_id) or ():
@@ -117,7 +117,7 @@ class Primaries(Part):
         """The instance to which a held primary has to yield, or None."""
         find = self._catalog.find_own
         if state.log_format < formats.SUCCESSOR_PASSES_TEST:
-            best = next(self._available(key.service_id, state))
+            best = next(self._serving_keys(key.service_id, state))
             return None if self._is_held(find(best), state) else best
 
         failed = holds.failed_tests(key, state)
@@ -125,7 +125,7 @@ class Primaries(Part):
         # A permanent primary has no lease or session that could expire, so an expired TTL check counts as proof that it
         # is dead.
         yields_to_any = primary is not None and primary.permanent and bool(failed & {"ttl", "node-ttl"})
-        for candidate in self._available(key.service_id, state):
+        for candidate in self._serving_keys(key.service_id, state):
             if not self._is_held(find(candidate), state):
                 if yields_to_any or failed & holds.passed_tests(candidate, state):
                     return candidate
@@ -249,7 +249,7 @@ class Primaries(Part):
         """The instance that the cluster chooses in place of a primary that is gone, not serving or has to yield."""
         if former is not None and self._is_serving(former):
             return self._successor_of_held(former, state)
-        first = next(self._available(service_id, state), None)
+        first = next(self._serving_keys(service_id, state), None)
         if first is None or self._may_be_chosen(first, state):
             return first
         return self._successor_of_held(first, state)

@@ -50,9 +50,9 @@ class EntryEnd(msgspec.Struct, frozen=True, gc=False):
 class Observations:
     """The ``Observer`` of one registry."""
 
-    def __init__(self, copies: Copies, management: Traffic) -> None:
+    def __init__(self, copies: Copies, traffic: Traffic) -> None:
         self._copies = copies
-        self._traffic = management
+        self._traffic = traffic
         self.noted: list[object] = []
         """In the order of the changes."""
 

@@ -143,7 +143,7 @@ class Growth:
 
     def admit(self, other: Growth) -> FullShare | None:
         """Add the growth of a further write, unless that exceeds a share. Then return the refusal instead."""
-        totals = {place: self._amounts.get(place, 0) + amount for place, amount in other._amounts.items()}
+        totals = {key: self._amounts.get(key, 0) + amount for key, amount in other._amounts.items()}
         refusal = self._first_exceeded(totals.items())
         if refusal is None:
             self._amounts |= totals

@@ -128,7 +128,7 @@ class Teams(Part):
         return Section([len(self.by_name), *self.by_name.values()])
 
     def restore(self, reader: SectionReader, state: State) -> None:
-        # This section is the last, so all that the teams use has been restored.
+        # All that the teams use is in earlier sections, and has been restored.
         teams = [reader.row(Team) for _ in range(reader.row(int))]
         self._replace_all({team.name: team for team in teams}, state)
 

@@ -3,9 +3,9 @@
 A segment file is a sequence of records, each ``payload length (u32) | kind (u8) | CRC32C (u32) | payload``,
 little-endian.
 
-Rule 1: the checksum also covers the record's position (journal id, segment number, file offset). Intact bytes in the
-wrong place are therefore not a record: a stale block that reappears after a power cut, or journal bytes that a client
-stored inside a command.
+Rule 1: the checksum also covers the record's position (journal id, segment number, file offset). Intact bytes at the
+wrong position are therefore not a record: a stale block that reappears after a power cut, or journal bytes that a
+client stored inside a command.
 
 Rule 2: a ``Mark`` is written only after an fsync of everything before it has returned. Undecodable bytes are a torn
 write if, and only if, no valid mark follows them. Otherwise they were durable, may have been acknowledged, and must
