@@ -18,6 +18,7 @@ from artemis.api.service.history import schema
 from artemis.api.service.history.conversion import without_secrets
 from artemis.api.service.history.model import LOG_ROW, REVISION, Flag, Gap, InstanceEvent, KeyEvent, Mark, Row
 from artemis.api.service.history.progress import Progress
+from artemis.api.service.history.schema import to_json
 
 if TYPE_CHECKING:
     from sqlite3 import Connection
@@ -116,10 +117,10 @@ def select(connection: Connection, selection: Selection) -> Candidates:
     exact, prefixes = _subjects(selection)
     before_ms, before_source, before_number = selection.before or (INT64_MAX, INT64_MAX, INT64_MAX)
     arguments = {
-        "exact": _json(exact),
-        "prefixes": _json(prefixes),
+        "exact": to_json(exact),
+        "prefixes": to_json(prefixes),
         "key_text": selection.key_text,
-        "places": _json(selection.places),
+        "places": to_json(selection.places),
         "own": schema.subject(schema.INSTANCES_OF, selection.service_id),
         "instance": schema.tag(selection.instance_id),
         "wide": schema.WIDE_ACTIONS,
@@ -130,7 +131,7 @@ def select(connection: Connection, selection: Selection) -> Candidates:
         "number": before_number,
         "limit": selection.limit,
         # As it is written within a JSON string, because it may be one of several names of tokens.
-        "actor": _json(selection.actor)[1:-1],
+        "actor": to_json(selection.actor)[1:-1],
     }
     effects = _effects(selection)
     serving = f"""
@@ -208,9 +209,9 @@ def _subject_horizon_ms(connection: Connection, exact: list[str], prefixes: list
         )
         """,
         {
-            "exact": _json(exact),
-            "prefixes": _json([each for each in prefixes if len(each) > 1]),
-            "kinds": _json([each for each in prefixes if len(each) == 1]),
+            "exact": to_json(exact),
+            "prefixes": to_json([each for each in prefixes if len(each) > 1]),
+            "kinds": to_json([each for each in prefixes if len(each) == 1]),
         },
     )
     return max(of_names or 0, of_kinds or 0)
@@ -308,7 +309,3 @@ def _extent(connection: Connection, horizon_name: str, subject_horizon_ms: int) 
 def _decode_rows(text: str | None) -> list[Row]:
     """Decode the JSON arrays of rows, which are separated by commas."""
     return [replace(row, event=without_secrets(row.event)) for row in _rows_decoder.decode(f"[{text or ''}]")]
-
-
-def _json(value: object) -> str:
-    return json.encode(value).decode()

@@ -6,6 +6,7 @@ pages. A subject is a letter for its kind, followed by a name in ASCII.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 from zlib import crc32
 
@@ -163,10 +164,19 @@ class Registrant(NamedTuple):
     revision: int
 
 
+def to_json(value: object) -> str:
+    return _encoder.encode(value).decode()
+
+
+def placeholders(rows: Sequence[Sequence[object]]) -> str:
+    """The placeholders of a ``VALUES`` clause for ``rows``, such as ``(?,?),(?,?)``."""
+    return ",".join([f"({','.join('?' * len(rows[0]))})"] * len(rows))
+
+
 def encode_row(row: Row) -> EncodedRow:
     event = row.event
     action = event.action.number if isinstance(event, InstanceEvent) and event.action is not None else None
-    body = _encoder.encode(event).decode()
+    body = to_json(event)
     return EncodedRow(subject_of(event), row.at, row.source, row.number, int(row.flags), tag_of(event), action, body)
 
 

@@ -24,11 +24,11 @@ from artemis.api.service.history import schema
 from artemis.api.service.history.disk import FILE_NAME, MIB, PAGE_BYTES, DiskBudget, previous_of
 from artemis.api.service.history.errors import StoreBlocked, StoreDamaged, StoreUnusable
 from artemis.api.service.history.model import DeletedToken, Mark
-from artemis.api.service.history.outages.model import Transition
+from artemis.api.service.history.outages.model import PROGRESS_NAME, Transition
 from artemis.api.service.history.outages.table import OutageTable
 from artemis.api.service.history.progress import Progress
 from artemis.api.service.history.retention import Retention
-from artemis.api.service.history.schema import EncodedRow, Level, Registrant
+from artemis.api.service.history.schema import EncodedRow, Level, Registrant, placeholders, to_json
 from artemis.teams.model import Owners
 
 if TYPE_CHECKING:
@@ -44,8 +44,6 @@ READ_TIMEOUT_S = 3.0
 BUSY_TIMEOUT_S = 0.1
 """How long the writer waits for another process. It must stay free to give way when the disk fills up."""
 NO_OWNERS = Owners((), "service")
-
-_encoder = json.Encoder()
 
 
 class Store:
@@ -232,11 +230,13 @@ class Store:
         names = [(name,) for name in dict.fromkeys([row.subject for row in rows])]
         with self._classifying():
             self._retention().fit()
-            self._write(f"INSERT OR IGNORE INTO subjects (name) {_values(names)}", [*chain.from_iterable(names)])
+            self._write(
+                f"INSERT OR IGNORE INTO subjects (name) VALUES {placeholders(names)}", [*chain.from_iterable(names)]
+            )
             self._write(
                 "INSERT OR IGNORE INTO events (subject, at, source, number, flags, tag, action, body, clock)"
                 " SELECT subjects.id, column2, column3, column4, column5, column6, column7, column8, ?"
-                f" FROM ({_values(rows)}) CROSS JOIN subjects ON name = column1",
+                f" FROM (VALUES {placeholders(rows)}) CROSS JOIN subjects ON name = column1",
                 [self._clock(), *chain.from_iterable(rows)],
             )
 
@@ -247,7 +247,7 @@ class Store:
             self._retention().fit()
             self._write(
                 "INSERT INTO levels SELECT subjects.id, column2, column3, column4, column5, column6, ?"
-                f" FROM ({_values(rows)}) CROSS JOIN subjects ON name = column1 WHERE true"
+                f" FROM (VALUES {placeholders(rows)}) CROSS JOIN subjects ON name = column1 WHERE true"
                 " ON CONFLICT (subject, width, start)"
                 " DO UPDATE SET minimum = min(minimum, excluded.minimum), last = excluded.last",
                 [self._clock(), *chain.from_iterable(rows)],
@@ -258,12 +258,12 @@ class Store:
         rows = [(lease_id, *registrant) for lease_id, registrant in registrants]
         with self._classifying():
             self._retention().fit()
-            self._write(f"INSERT OR REPLACE INTO registrants {_values(rows)}", [*chain.from_iterable(rows)])
+            self._write(f"INSERT OR REPLACE INTO registrants VALUES {placeholders(rows)}", [*chain.from_iterable(rows)])
 
     def delete_registrants(self, lease_ids: Sequence[int]) -> None:
         with self._classifying():
             statement = "DELETE FROM registrants WHERE lease_id IN (SELECT value FROM json_each(?))"
-            self._write(statement, (_json(lease_ids),))
+            self._write(statement, (to_json(lease_ids),))
 
     def registrants(self, lease_ids: Collection[int]) -> dict[int, Registrant]:
         """Who has registered the instances with these leases, as far as it is known."""
@@ -271,7 +271,7 @@ class Store:
             ((found,),) = self._writer.execute(
                 "SELECT json_group_array(json_array(lease_id, json_array(tokens, revision))) FROM registrants"
                 " WHERE lease_id IN (SELECT value FROM json_each(?))",
-                (_json(list(lease_ids)),),
+                (to_json(list(lease_ids)),),
             )
             return dict(json.decode(found, type=list[tuple[int, Registrant]]))
 
@@ -281,7 +281,7 @@ class Store:
             ((found,),) = self._writer.execute(
                 "SELECT json_group_array(lease_id) FROM registrants"
                 " WHERE lease_id NOT IN (SELECT value FROM json_each(?))",
-                (_json(lease_ids),),
+                (to_json(lease_ids),),
             )
             return json.decode(found, type=list[int])
 
@@ -296,20 +296,20 @@ class Store:
 
     def outage_progress(self) -> Progress:
         with self._classifying():
-            return self._outages().progress()
+            return json.decode(_meta(self._writer, PROGRESS_NAME), type=Progress)
 
     def save_outage_progress(self, progress: Progress) -> None:
         with self._classifying():
-            self._outages().save(progress)
+            self._write("INSERT OR REPLACE INTO meta VALUES (?, ?)", (PROGRESS_NAME, to_json(progress)))
 
     def save(self, progress: Progress, deleted_tokens: Sequence[DeletedToken] | None, now_ms: int) -> None:
         """Complete a batch, and delete old rows. ``deleted_tokens``: None if they have not changed."""
         progress.uptime_s = self._uptime_s()
-        meta = [("progress", _json(progress))]
+        meta = [("progress", to_json(progress))]
         if deleted_tokens is not None:
-            meta.append(("deleted_tokens", _json(deleted_tokens)))
+            meta.append(("deleted_tokens", to_json(deleted_tokens)))
         with self._classifying():
-            self._write(f"INSERT OR REPLACE INTO meta {_values(meta)}", [*chain.from_iterable(meta)])
+            self._write(f"INSERT OR REPLACE INTO meta VALUES {placeholders(meta)}", [*chain.from_iterable(meta)])
             if (clock := self._clock()) != self._expired_at_clock:
                 self._retention().expire(now_ms, clock)
                 self._expired_at_clock = clock
@@ -370,12 +370,3 @@ def _meta(connection: Connection, name: str) -> str:
     """A JSON array from the table ``meta``. It is empty if the row is missing."""
     rows = connection.execute("SELECT value FROM meta WHERE name = ?", (name,)).fetchall()
     return str(rows[0][0]) if rows else "[]"
-
-
-def _values(rows: Sequence[Sequence[object]]) -> str:
-    """A ``VALUES`` clause with placeholders for ``rows``."""
-    return "VALUES " + ",".join([f"({','.join('?' * len(rows[0]))})"] * len(rows))
-
-
-def _json(value: object) -> str:
-    return _encoder.encode(value).decode()

@@ -19,8 +19,6 @@ PROGRESS_NAME: Final = "outage_progress"
 ROW_OVERHEAD_BYTES: Final = 100
 """The numbers of a period in its table and its index, and the unused part of their pages."""
 
-_encoder = json.Encoder()
-
 
 class Kind(IntEnum):
     """Each kind has its own share of the database, so that jobs and other regions cannot evict local failures."""
@@ -81,7 +79,7 @@ class Transition(NamedTuple):
     @property
     def size_bytes(self) -> int:
         """The approximate size of the period that it begins."""
-        notes_bytes = 0 if self.notes == NO_NOTES else len(_encoder.encode(self.notes)) + len(self.service)
+        notes_bytes = 0 if self.notes == NO_NOTES else len(json.encode(self.notes)) + len(self.service)
         return len(self.body.encode()) + 2 * len(self.service) + notes_bytes + ROW_OVERHEAD_BYTES
 
 
@@ -121,10 +119,6 @@ class Outage(Struct, frozen=True, array_like=True, gc=False):
 def service_id_of(name: str) -> str:
     """The inverse of ``stored_name``."""
     return name.encode("ascii").decode("unicode_escape")
-
-
-def body_of(row: Row) -> str:
-    return _encoder.encode(row).decode()
 
 
 def is_loss(event: InstanceEvent) -> bool:

@@ -11,7 +11,7 @@ from artemis.api.service.history.model import Gap, Mark
 from artemis.api.service.history.outages.model import PROGRESS_NAME, Kind, Outage
 from artemis.api.service.history.progress import Progress
 from artemis.api.service.history.queries import RESULT_BYTES_MAX
-from artemis.api.service.history.schema import stored_name
+from artemis.api.service.history.schema import stored_name, to_json
 
 if TYPE_CHECKING:
     from sqlite3 import Connection
@@ -125,6 +125,6 @@ def _services(selection: OutageSelection) -> tuple[str, dict[str, object]]:
                 ON service >= value AND service < value || char(127)
             )
         """)
-        arguments[f"exact{number}"] = json.encode(list(map(stored_name, names.exact))).decode()
-        arguments[f"prefixes{number}"] = json.encode(list(map(stored_name, names.prefixes))).decode()
+        arguments[f"exact{number}"] = to_json(list(map(stored_name, names.exact)))
+        arguments[f"prefixes{number}"] = to_json(list(map(stored_name, names.prefixes)))
     return " AND ".join(conditions), arguments

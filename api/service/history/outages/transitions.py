@@ -12,9 +12,9 @@ from artemis.api.service.clock import time_of
 from artemis.api.service.history.causes import Action
 from artemis.api.service.history.conversion import removal_row
 from artemis.api.service.history.model import InstanceEvent, Mark, Row
-from artemis.api.service.history.outages.model import Kind, Notes, Transition, body_of, is_loss
+from artemis.api.service.history.outages.model import Kind, Notes, Transition, is_loss
 from artemis.api.service.history.retained import Retained
-from artemis.api.service.history.schema import stored_name
+from artemis.api.service.history.schema import stored_name, to_json
 from artemis.api.service.history.serving import ServingCounts, Step, faulty_count
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices
 from artemis.catalog.services import ServiceView
@@ -67,7 +67,7 @@ class EntryTransitions:
             if action is not None and event.event == "pulled-out":
                 notes = replace(notes, by=action.event.by, reason=action.event.reason)
             name = stored_name(service_id)
-            self._by_service[service_id] = Transition(name, row.number, row.at, kind, body_of(row), notes=notes)
+            self._by_service[service_id] = Transition(name, row.number, row.at, kind, to_json(row), notes=notes)
         else:
             self._by_service[service_id] = known._replace(kind=kind, notes=replace(known.notes, is_drain=False))
 
@@ -166,7 +166,7 @@ class GapSurvey:
         place, notes = len(self.transitions) + 1, Notes(self._services.dismissals.get(service_id), is_drain)
         name, revision = stored_name(service_id), self._after.revision
         transition = Transition(name, revision, self._last_change_ms, kind, place=place, notes=notes)
-        self.transitions.append(transition if row is None else transition._replace(at=row.at, body=body_of(row)))
+        self.transitions.append(transition if row is None else transition._replace(at=row.at, body=to_json(row)))
 
 
 def _has_check_expired(change: InstanceChange) -> bool:
