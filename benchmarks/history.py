@@ -21,10 +21,10 @@ import httpx
 from artemis.access.actor import Actor
 from artemis.access.tokens import Tokens
 from artemis.api.config.sources import load
-from artemis.api.service.history.conversion import Circumstances, instance_row
+from artemis.api.service.history.conversion import ChangeContext, instance_row
 from artemis.api.service.history.disk import FILE_NAME, PAGE_BYTES, Allowance, DatabaseFiles
 from artemis.api.service.history.model import Mark, Row
-from artemis.api.service.history.schema import HOUR_S, MINUTE_S, Level, encode_row
+from artemis.api.service.history.schema import HOUR_S, MINUTE_S, Bucket, encode_row
 from artemis.api.service.history.store import Store
 from artemis.changes import InstanceChange
 from artemis.model import Instance, encode_instance
@@ -85,7 +85,7 @@ def fill(directory: Path, size_bytes: int, count: int, *, jobs: int = 0) -> str:
     largest_bytes, rows = 0, _rows(count, jobs, now_ms)
     while batch := [row for _, row in zip(range(store.budget.allowance.rows_max // 2), rows, strict=False)]:
         store.add_events([encode_row(row) for row, _ in batch])
-        store.add_levels([level for _, levels in batch for level in levels])
+        store.add_buckets([bucket for _, buckets in batch for bucket in buckets])
         largest_bytes = max(largest_bytes, store.budget.used_bytes())
     store.save(progress, None, now_ms)
     ((stored,),) = store.read(lambda connection: connection.execute("SELECT sum(events) FROM subjects").fetchall())
@@ -111,7 +111,7 @@ def _evict(directory: Path) -> str:
     return f"Evicting {EVICTED_BYTES / 2**20:.0f} MiB takes {seconds:.2f} s."
 
 
-def _rows(count: int, jobs: int, now_ms: int) -> Iterator[tuple[Row, list[Level]]]:
+def _rows(count: int, jobs: int, now_ms: int) -> Iterator[tuple[Row, list[Bucket]]]:
     rng, changes = Random(0), Counter[int]()
     for number in range(count):
         at_ms = now_ms - 30 * DAY_MS + 30 * DAY_MS * number // count
@@ -142,8 +142,8 @@ def _rows(count: int, jobs: int, now_ms: int) -> Iterator[tuple[Row, list[Level]
             actor=Actor("deploy"),
         )
         before, after = (10, 11) if is_new else (11, 10)
-        # A node has deleted the levels of minutes after a day.
+        # A node has deleted the buckets of minutes after a day.
         widths_s = (MINUTE_S, HOUR_S) if now_ms - at_ms < DAY_MS else (HOUR_S,)
         at_s = at_ms // 1000
-        levels = [Level(instance.service_id, each, at_s - at_s % each, before, after, after) for each in widths_s]
-        yield instance_row(change, 0, Circumstances(serving=after)), levels
+        buckets = [Bucket(instance.service_id, each, at_s - at_s % each, before, after, after) for each in widths_s]
+        yield instance_row(change, 0, ChangeContext(serving=after)), buckets

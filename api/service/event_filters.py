@@ -11,7 +11,7 @@ from artemis.api.common.text import whole_number
 from artemis.errors import InvalidInput
 
 Position = tuple[int, ...]
-"""The place of an event in its history. It is unique, the same on all nodes, and greater for a later event."""
+"""The sort key of an event in its history. It is unique, the same on all nodes, and greater for a later event."""
 
 
 class ActorInfo(Struct, frozen=True, gc=False):

@@ -163,7 +163,7 @@ class AccessPlanner:
         if stored is None:
             return
         if stored.digest and wanted.digest and stored.digest != wanted.digest:
-            # Only the secret of the last apply gives way. An outdated variable must not bring back a leaked secret.
+            # Only the secret of the last apply may be replaced, or an outdated variable could restore a leaked one.
             ref = ObjectRef("token", name=stored.id)
             is_as_applied = self._registry.part(Ownership).applied_version(ref) == version_of(ref, self._registry)
             if stored.rotated_by is not None or not is_as_applied:

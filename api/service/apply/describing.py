@@ -122,8 +122,8 @@ def without_secrets(instance: PermanentInstance, secrets: StoredSecrets) -> Perm
     checks = []
     numbers = _check_numbers(instance, secrets)
     for position, check in enumerate(instance.checks):
-        place = (instance.service_id, instance.instance_id, str(numbers[position]))
-        headers: dict[str, str | Secret] = {name: generated_variable("CHECK", *place, name) for name in check.headers}
+        parts = (instance.service_id, instance.instance_id, str(numbers[position]))
+        headers: dict[str, str | Secret] = {name: generated_variable("CHECK", *parts, name) for name in check.headers}
         url = check.url
         if isinstance(url, str) and ("?" in url or secrets.covers(f"checks[{position}].url")):
             url = url_reference(instance, numbers[position])
@@ -145,8 +145,8 @@ def _check_numbers(instance: PermanentInstance, secrets: StoredSecrets) -> list[
         if not recorded or not secrets.is_current:
             continue
         for number in candidates:
-            place = (instance.service_id, instance.instance_id, str(number))
-            names = {generated_variable("CHECK", *place, name).env for name in ("url", *check.headers)}
+            parts = (instance.service_id, instance.instance_id, str(number))
+            names = {generated_variable("CHECK", *parts, name).env for name in ("url", *check.headers)}
             if names & recorded and number not in kept.values():
                 kept[position] = number
     unused = (number for number in candidates if number not in kept.values())

@@ -1,4 +1,4 @@
-"""Reduces two long texts to the places in which they differ. Unlike ``difflib``, it takes linear time."""
+"""Reduces two long texts to the lines in which they differ. Unlike ``difflib``, it takes linear time."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ def _listing(lines: Sequence[str], positions: Sequence[int], skipped_lines: int,
     rows = []
     for position, column in zip(positions, columns, strict=False):
         line = lines[position]
-        place = f"line {skipped_lines + position + 1}"
+        location = f"line {skipped_lines + position + 1}"
         if len(line) > LINE_CHARACTERS_MAX:
-            place += f", from character {column + 1} of {len(line)}"
+            location += f", from character {column + 1} of {len(line)}"
             line = line[column : column + LINE_CHARACTERS_MAX]
-        rows.append(f"{place}: {line}")
+        rows.append(f"{location}: {line}")
     if len(positions) > len(rows):
         rows.append(f"… {len(positions) - len(rows)} more lines")
     return "\n".join(rows) or "(no such lines)"

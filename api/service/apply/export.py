@@ -154,8 +154,8 @@ class DefinitionReads:
             if isinstance(check.url, Secret) and isinstance(url, str) and "?" not in url:
                 # ``apply`` derives the generated name from the check's position. So a check that has moved keeps its
                 # generated name, and is not given the original variable.
-                is_in_place = check.url == url_reference(definition, position + 1)
-                variable = variables.get(f"checks[{position}].url") if is_in_place else None
+                has_same_position = check.url == url_reference(definition, position + 1)
+                variable = variables.get(f"checks[{position}].url") if has_same_position else None
                 yield HiddenValue(check.url.env, variable, "url", url)
 
     async def _keys(

@@ -10,6 +10,6 @@ no longer has a period, reads use what the replicated state retains.
 - ``store``, ``schema``, ``retention``, ``damage`` and ``queries``: the database.
 - ``disk``: its files, and the budget for their size.
 - ``search`` (with ``matching``, ``coverage`` and ``retained``) and ``chart``: the reads, through ``reads``.
-- ``outage_model``: the periods in which nothing served a service. ``outage_transitions`` derives them, ``outage_table``
-  stores them, and ``outage_queries`` reads them for ``reports.outage_list``.
+- ``outages``: the periods in which nothing served a service. Its ``transitions`` derives them, ``table`` stores them,
+  and ``queries`` reads them for ``service.outages.listing``.
 """

@@ -1,6 +1,6 @@
 """The serving instances of a service over time, with the actions of operators.
 
-Each point is the minimum of its interval, so a short outage shows in a chart of 30 days. The levels have a table of
+Each point is the minimum of its interval, so a short outage shows in a chart of 30 days. The buckets have a table of
 their own, and outlast the events of a busy service.
 """
 
@@ -13,7 +13,7 @@ from artemis.api.common.integers import INT64_MAX
 from artemis.api.service.clock import WallClock
 from artemis.api.service.history.matching import HistoryQuery
 from artemis.api.service.history.model import Gap, Row
-from artemis.api.service.history.queries import Extent, Levels
+from artemis.api.service.history.queries import Extent, Series
 from artemis.api.service.history.schema import HOUR_S, MINUTE_S
 from artemis.api.service.history.search import HistorySearch
 from artemis.api.service.replicated_registry import ReplicatedRegistry
@@ -28,7 +28,7 @@ class Period(NamedTuple):
     points: int
     step_s: int
     width_s: int
-    """The width of the levels from which it is made."""
+    """The width of the buckets from which it is made."""
 
 
 PERIODS = {
@@ -64,14 +64,14 @@ class ChartService:
 
     async def chart(self, service_id: str, period: Period) -> Chart:
         """The chart of a service (canonical id), which the caller may read."""
-        # Before the database is read, so that it is not newer than the levels.
+        # Before the database is read, so that it is not newer than the buckets.
         registry = self._node.registry
         current = registry.serving_count(service_id) if registry.whole_service(service_id) else None
         revision = registry.revision
         # The clock of the leader, which stamps the entries, may be ahead of this node's.
         now_s = max(self._clock.now_ms(), self._node.registry.at_ms) // 1000
         since_s = now_s - now_s % period.step_s - (period.points - 1) * period.step_s
-        stored = await self._search.stored.levels(service_id, period.width_s, since_s)
+        stored = await self._search.stored.series(service_id, period.width_s, since_s)
         serving: list[int | None] = [None] * period.points
         gaps: list[Gap] = []
         if stored.found is not None:
@@ -124,36 +124,36 @@ class _Window(NamedTuple):
         return found
 
 
-def _spans(levels: Levels, current: int | None, window: _Window, *, is_behind: bool) -> list[_Span]:
-    """Each level, and the periods between them, in which the number stayed the same unless there was a gap.
+def _spans(series: Series, current: int | None, window: _Window, *, is_behind: bool) -> list[_Span]:
+    """Each bucket, and the periods between them, in which the number stayed the same unless there was a gap.
 
     ``current``: how many instances serve now, or None if the service has none. ``is_behind``: whether the database may
     lack the latest changes.
     """
-    extent, width_ms = levels.extent, window.period.width_s * 1000
+    extent, width_ms = series.extent, window.period.width_s * 1000
     spans = []
-    previous_ms = max(extent.started_ms, extent.horizon_ms)
+    previous_ms = max(extent.started_ms, extent.watermark_ms)
     earlier: int | None = None
-    for number, level in enumerate(levels.rows):
-        start_ms, end_ms = level.start_s * 1000, level.start_s * 1000 + width_ms
+    for number, bucket in enumerate(series.rows):
+        start_ms, end_ms = bucket.start_s * 1000, bucket.start_s * 1000 + width_ms
         # Before its first instance served, a service may not have existed. That is no outage.
-        before = None if number == 0 and not level.first else level.first
-        spans.append(_Span(start_ms, end_ms, level.minimum if before is None else min(before, level.minimum)))
+        before = None if number == 0 and not bucket.first else bucket.first
+        spans.append(_Span(start_ms, end_ms, bucket.minimum if before is None else min(before, bucket.minimum)))
         if start_ms < window.now_ms:
-            # With a gap in its interval, a level does not say what held at either end.
+            # With a gap in its interval, a bucket does not say what held at either end.
             has_gap = any(gap.since_ms < end_ms and gap.until_ms >= start_ms for gap in extent.gaps)
             spans += _between(previous_ms, start_ms, earlier, None if has_gap else before, extent)
-            previous_ms, earlier = end_ms, None if has_gap else level.last
-    if current is None and levels.rows:
+            previous_ms, earlier = end_ms, None if has_gap else bucket.last
+    if current is None and series.rows:
         current = 0  # the service has existed, and is gone
 
-    # The last level by time is not the last one in the log if a clock was wrong. The state has the true one.
-    ahead = [level for level in levels.rows if level.start_s * 1000 >= window.now_ms]
+    # The last bucket by time is not the last one in the log if a clock was wrong. The state has the true one.
+    ahead = [bucket for bucket in series.rows if bucket.start_s * 1000 >= window.now_ms]
     if (ahead or is_behind) and current is not None:
         # The time of the last change is unknown, so the true number is certain only for the present.
         if earlier is None and ahead and ahead[0].first:
             earlier = ahead[0].first
-        unchanged = None if levels.rows else current
+        unchanged = None if series.rows else current
         past = _between(previous_ms, window.last_interval_ms, earlier, unchanged, extent)
         return [*spans, *past, _Span(window.last_interval_ms, window.now_ms, current)]
     if not extent.gaps_within(previous_ms, window.now_ms):

@@ -74,25 +74,25 @@ _MOVE = re.compile(r"was (.*?), is (.*?); (.*)", re.DOTALL)
 """The detail of an event ``replaced``."""
 
 
-class Circumstances(Struct, frozen=True, gc=False):
+class ChangeContext(Struct, frozen=True, gc=False):
     """What only the recorder knows about a change of an instance, because the replicated state does not retain it."""
 
     former: Record | None = None
     stored: Record | None = None
     """The new record of a registration."""
     serving: int | None = None
-    alters_availability: bool = True
+    alters_serving: bool = True
     begins_outage: bool = False
     action: ActionId | None = None
     deleted_token: DeletedToken | None = None
 
 
-UNKNOWN_CIRCUMSTANCES = Circumstances()
+NO_CONTEXT = ChangeContext()
 
 
-def instance_row(change: InstanceChange, offset_ms: int, known: Circumstances = UNKNOWN_CIRCUMSTANCES) -> Row:
+def instance_row(change: InstanceChange, offset_ms: int, context: ChangeContext = NO_CONTEXT) -> Row:
     """The event for a change of an instance. ``offset_ms``: the wall clock minus the lease clock."""
-    former, stored = known.former, known.stored
+    former, stored = context.former, context.stored
     encoded = change.encoded if stored is None else stored.encoded
     instance = change.instance if stored is None else stored.instance
     name = change.because or _WITHOUT_CAUSE[change.type]
@@ -112,9 +112,13 @@ def instance_row(change: InstanceChange, offset_ms: int, known: Circumstances = 
     if former is not None and not change.removed and _verdict(former.health) != _verdict(change.health):
         changes.append(FieldChange("health", _verdict(former.health), _verdict(change.health)))
 
-    is_minor = not known.alters_availability and not change.removed
+    is_minor = not context.alters_serving and not change.removed
     flags = _instance_flags(
-        change.source == "import", known.action is not None, is_minor, known.begins_outage, bool(known.deleted_token)
+        change.source == "import",
+        context.action is not None,
+        is_minor,
+        context.begins_outage,
+        bool(context.deleted_token),
     )
     # Nobody registers a permanent instance again by itself, so its removal has all that is needed to reach it.
     needs_url = not instance.ip or (change.removed and former is not None and former.permanent)
@@ -128,13 +132,13 @@ def instance_row(change: InstanceChange, offset_ms: int, known: Circumstances = 
         address=change.address,
         in_traffic=change.listed,
         port=instance.port or None,
-        serving=known.serving,
+        serving=context.serving,
         actor=change.actor,
         changes=tuple(changes),
         detail=detail,
         url=public_url(instance.url) if needs_url else None,
-        action=known.action,
-        deleted_token=known.deleted_token,
+        action=context.action,
+        deleted_token=context.deleted_token,
     )
     return Row(time_of(change, offset_ms), REVISION, change.revision, flags, event)
 

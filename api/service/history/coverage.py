@@ -2,7 +2,7 @@
 
 From the past to the present, a history consists of:
 
-1. the evicted past, up to ``Extent.subject_horizon_ms``, of which the state may still have some events;
+1. the evicted past, up to ``Extent.subject_watermark_ms``, of which the state may still have some events;
 2. the recorded period, with the gaps in it;
 3. the entries after ``Extent.mark``, which only the state has if the database ``is_behind``.
 """
@@ -33,11 +33,11 @@ class Coverage(NamedTuple):
 
     def needs_state(self, since_ms: int) -> bool:
         """Whether the state may add to the events from ``since_ms`` on."""
-        return self.is_behind or since_ms < self.database.subject_horizon_ms
+        return self.is_behind or since_ms < self.database.subject_watermark_ms
 
     def state_until_ms(self, until_ms: int) -> int:
         """The time up to which the state is searched, for a query that ends at ``until_ms``."""
-        return until_ms if self.is_behind else min(until_ms, self.database.subject_horizon_ms - 1)
+        return until_ms if self.is_behind else min(until_ms, self.database.subject_watermark_ms - 1)
 
     @property
     def filled_until_ms(self) -> int:
@@ -46,8 +46,8 @@ class Coverage(NamedTuple):
         The database knows which changes are effects of actions, and the state does not. So the state fills only the
         period in which the database has lost the changes of all selected services.
         """
-        horizon_ms = self.database.subject_horizon_ms if self.is_of_one_service else self.database.horizon_ms
-        return horizon_ms if self.state.since_ms < horizon_ms else 0
+        watermark_ms = self.database.subject_watermark_ms if self.is_of_one_service else self.database.watermark_ms
+        return watermark_ms if self.state.since_ms < watermark_ms else 0
 
     def missing(self, changes: Sequence[Change]) -> list[InstanceChange]:
         """The changes that the database lacks, and that are therefore read from the state."""
@@ -63,9 +63,9 @@ class Coverage(NamedTuple):
         database = self.database
         if has_optional_categories:  # the state does not fill gaps in these
             since_ms = database.detailed_since_ms
-        elif self.filled_until_ms and self.filled_until_ms == database.subject_horizon_ms:
+        elif self.filled_until_ms and self.filled_until_ms == database.subject_watermark_ms:
             since_ms = self.state.since_ms
         else:
-            since_ms = max([database.subject_horizon_ms, *(gap.imported_since_ms for gap in database.gaps)])
+            since_ms = max([database.subject_watermark_ms, *(gap.imported_since_ms for gap in database.gaps)])
         has_lost_unwritten = self.is_behind and self.state.after_revision > database.mark.revision
         return max(since_ms, self.state.since_ms) if has_lost_unwritten else since_ms

@@ -23,7 +23,7 @@ RESERVE_BYTES_MAX = 1024 * MIB
 """The history leaves this much free for the log and the snapshots, or a third of a smaller volume."""
 LOG_REPAIR_BYTES = 72 * MIB
 """To recover from a failed write, a member copies the newest segment of its log: 64 MiB and one batch."""
-GIVE_WAY_S = 3.0
+SHRINK_TIMEOUT_S = 3.0
 """How long the history tries to shrink, or waits for room, before it is deleted."""
 MEASURE_INTERVAL_S = 0.25
 """How often the free space is measured during a long write."""
@@ -161,7 +161,7 @@ class DiskBudget:
             self._short_since = None
         elif self._short_since is None:
             self._short_since = now
-        return self._short_since is None or now - self._short_since < GIVE_WAY_S
+        return self._short_since is None or now - self._short_since < SHRINK_TIMEOUT_S
 
 
 class _Space(NamedTuple):

@@ -10,11 +10,11 @@ from msgspec import Struct
 from artemis.access.tokens import TokenObservation
 from artemis.api.service.history.actions import ActionRow, RouteNames, action_rows, route_names
 from artemis.api.service.history.causes import Action, Registrants
-from artemis.api.service.history.conversion import Circumstances, instance_row, keys_row, primary_event, token_event
+from artemis.api.service.history.conversion import ChangeContext, instance_row, keys_row, primary_event, token_event
 from artemis.api.service.history.model import ENTRY, Flag, OperatorEvent, Row
 from artemis.api.service.history.outages.model import Transition
 from artemis.api.service.history.outages.transitions import EntryTransitions
-from artemis.api.service.history.serving import Levels, Step, step_of
+from artemis.api.service.history.serving import Buckets, Step, step_of
 from artemis.api.service.history.session import Batch, Session
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, INSTANCE_BYTES, MEDIUM_BATCH_SIZE
 from artemis.api.service.work import pause
@@ -53,7 +53,7 @@ def expired_leases(batch: Batch) -> list[int]:
 
 
 class BatchConversion:
-    """Converts one batch. Afterwards, ``levels``, ``registrants`` and ``transitions`` have the changes of tables."""
+    """Converts one batch. Afterwards, ``buckets``, ``registrants`` and ``transitions`` have the changes of tables."""
 
     def __init__(self, session: Session, batch: Batch, registrants: Registrants, recorded_index: int) -> None:
         """``recorded_index``: the database has the events of the log entries up to this one."""
@@ -64,7 +64,7 @@ class BatchConversion:
         self._work = 0
         """Since the last pause, in the units of ``slicing``."""
         self.registrants = registrants
-        self.levels = Levels()
+        self.buckets = Buckets()
         self.transitions: list[Transition] = []
         """Also of the entries that the database has, because its outages may be further behind than its events."""
 
@@ -116,7 +116,7 @@ class BatchConversion:
         operations = [(each.number, each.row) for each in entry.others() if isinstance(each, OperationObservation)]
         actions = {each.row.number: each for each in action_rows(operations, self._names)} if operations else {}
         if entry.end.index > self._recorded_index:
-            unserved = self._session.serving.advance(entry.steps, entry.end.at_ms, self.levels)
+            unserved = self._session.serving.advance(entry.steps, entry.end.at_ms, self.buckets)
             yield from [each.row for each in actions.values()]
             yield from self._changes(entry, actions, unserved)
             yield from _unnumbered_rows(entry)
@@ -133,8 +133,8 @@ class BatchConversion:
                 self._note_operator(each, entry, actions, transitions)
             elif each.service_id in unserved:
                 observed = each.observed
-                known = Circumstances(observed.former, observed.stored, session.serving[each.service_id])
-                row = instance_row(observed.change, session.offset_ms, known)
+                context = ChangeContext(observed.former, observed.stored, session.serving[each.service_id])
+                row = instance_row(observed.change, session.offset_ms, context)
                 transitions.note(each, row, session.actions.cause_of(observed))
         self.transitions += transitions
 
@@ -171,16 +171,16 @@ class BatchConversion:
     def _instance_row(self, step: Step, action: Action | None) -> Row:
         observed, session = step.observed, self._session
         self._work += len(observed.change.encoded) // INSTANCE_BYTES
-        known = Circumstances(
+        context = ChangeContext(
             former=observed.former,
             stored=observed.stored,
             serving=session.serving[step.service_id],
-            alters_availability=step.delta != 0,
+            alters_serving=step.delta != 0,
             begins_outage=step.begins_outage,
             action=None if action is None else action.id,
             deleted_token=self.registrants.follow(observed),
         )
-        return instance_row(observed.change, session.offset_ms, known)
+        return instance_row(observed.change, session.offset_ms, context)
 
 
 def _is_about_weights(observation: object) -> bool:

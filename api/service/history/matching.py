@@ -71,7 +71,7 @@ class HistoryQuery(NamedTuple):
 
 
 class Matcher:
-    """Decides for one query. For that of a service, await ``find_places`` first."""
+    """Decides for one query. For that of a service, await ``find_locations`` first."""
 
     def __init__(self, registry: Registry, query: HistoryQuery) -> None:
         self._registry = registry
@@ -82,30 +82,30 @@ class Matcher:
         if query.has_instances:
             self.categories |= Flag.IMPORTED_INSTANCES if self._is_import else Flag.LOCAL_INSTANCES
         self.excluded_flags = Flag.EXPANDED_ONLY if query.collapse else Flag.COLLAPSED_ONLY
-        self.places: set[str] = set()
+        self.locations: set[str] = set()
         """Where the selected instances are or recently were. Pull-outs of these machines and zones concern them."""
         self._configured_ids: set[str | None] = set()
         """For selected instances that are worker processes, the configured ids from which their own ids derive."""
 
-    async def find_places(self) -> None:
+    async def find_locations(self) -> None:
         registry, query = self._registry, self._query
         view = registry.whole_service(query.service_id)
         records = () if view is None else view.all_records
         changes = [each for each in registry.history(self.sources) if each.service_id == query.service_id]
-        self.places.update(
+        self.locations.update(
             f"machine {canonical_address(tombstone.ip or '')}"
             for key, tombstone in registry.tombstones.by_key.items()
             if key.service_id == query.service_id and query.selects(key)
         )
         async for registered in slices(records, MEDIUM_BATCH_SIZE):
-            self._add_places([each.instance for each in registered if query.instance_id in ("", each.instance_id)])
+            self._add_locations([each.instance for each in registered if query.instance_id in ("", each.instance_id)])
         async for changed in slices(changes, MEDIUM_BATCH_SIZE):
             selected = [each for each in changed if isinstance(each, InstanceChange) and query.selects(each.key)]
-            self._add_places([each.instance for each in {each.encoded: each for each in selected}.values()])
+            self._add_locations([each.instance for each in {each.encoded: each for each in selected}.values()])
 
-    def _add_places(self, instances: list[Instance]) -> None:
+    def _add_locations(self, instances: list[Instance]) -> None:
         for instance in instances:
-            self.places.update((f"machine {machine_of(instance)}", f"zone {canonical(instance.zone_id)}"))
+            self.locations.update((f"machine {machine_of(instance)}", f"zone {canonical(instance.zone_id)}"))
             self._configured_ids.add(configured_id(instance))
 
     def shows(self, row: Row) -> bool:
@@ -143,8 +143,8 @@ class Matcher:
         if not query.service_id:
             # For a limited token, a machine or a whole zone appears only in the history of a service that it concerns.
             return may_read(query.scope, target.service_id)
-        if (place := schema.place_of(target)) is not None:
-            return effects > 0 or place in self.places
+        if (location := schema.location_of(target)) is not None:
+            return effects > 0 or location in self.locations
         if canonical(target.service_id) != query.service_id:
             return False
         if not query.instance_id or target.kind != "instance":
@@ -161,5 +161,5 @@ class Matcher:
             return canonical(row.subject.service_id) == service_id
         if (target := target_of(row)) is None:
             return True
-        place = schema.place_of(target)
-        return canonical(target.service_id) == service_id if place is None else place in self.places
+        location = schema.location_of(target)
+        return canonical(target.service_id) == service_id if location is None else location in self.locations

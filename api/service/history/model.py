@@ -43,7 +43,7 @@ OLD_TOMBSTONE: Final = 1
 """A removal before log format 9, of which only a tombstone is left. Numbered by a hash of its key."""
 REVISION: Final = 2
 ENTRY: Final = 3
-"""A change without a revision. Numbered by its log entry and its place in it."""
+"""A change without a revision. Numbered by its log entry and its position in it."""
 TERM: Final = 4
 
 
@@ -63,7 +63,7 @@ class Flag(IntFlag):
     """An effect or a further row of an action, which a collapsed history leaves out."""
     COLLAPSED_ONLY = 256
     MINOR = 512
-    """It neither removed an instance nor altered its service's availability, so it is evicted first."""
+    """It neither removed an instance nor altered the number of serving ones, so it is evicted first."""
     OUTAGE = 1_024
     """It took the last serving instance from its service."""
     AFTER_TOKEN_DELETION = 2_048

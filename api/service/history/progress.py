@@ -12,7 +12,7 @@ GAPS_MAX = 50
 
 
 class Progress(Struct, array_like=True):
-    """What the recorder needs to continue after a restart. Version 0.8.0 drops the fields after ``leader``."""
+    """What the recorder needs to continue after a restart. A file of 0.8.0 lacks the fields after ``leader``."""
 
     cluster_id: str = ""
     mark: Mark | None = None

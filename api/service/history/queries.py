@@ -53,7 +53,7 @@ class Selection(Struct, frozen=True, kw_only=True):
     scope: ServiceScope | None
     key_prefixes: tuple[str, ...]
     key_text: str
-    places: list[int]
+    locations: list[int]
     """With a ``service_id``: the tags of the machines and zones whose pull-outs concern it."""
     categories: Flag
     excluded_flags: Flag
@@ -69,10 +69,10 @@ class Selection(Struct, frozen=True, kw_only=True):
 class Extent(Struct, frozen=True, kw_only=True):
     """For which times the database is complete."""
 
-    horizon_ms: int = 0
+    watermark_ms: int = 0
     """Before this time, any subject may have lost events."""
-    subject_horizon_ms: int = 0
-    """Before this time, a subject of the ``Selection`` may have lost events. It is at least ``horizon_ms``."""
+    subject_watermark_ms: int = 0
+    """Before this time, a subject of the ``Selection`` may have lost events. It is at least ``watermark_ms``."""
     started_ms: int = 0
     gaps: tuple[Gap, ...] = ()
     mark: Mark = Mark()
@@ -80,7 +80,7 @@ class Extent(Struct, frozen=True, kw_only=True):
     @property
     def detailed_since_ms(self) -> int:
         """The time from which all events of the selected subjects were recorded with their details."""
-        return max([self.subject_horizon_ms, *(gap.until_ms for gap in self.gaps)])
+        return max([self.subject_watermark_ms, *(gap.until_ms for gap in self.gaps)])
 
     def gaps_within(self, since_ms: int, until_ms: int) -> list[Gap]:
         return [gap for gap in self.gaps if gap.since_ms <= until_ms and gap.until_ms > since_ms]
@@ -94,7 +94,7 @@ class Candidates(Struct, frozen=True):
     extent: Extent
 
 
-class LevelRow(NamedTuple):
+class BucketRow(NamedTuple):
     """The serving instances in one interval: before its first change, the fewest after any, and after the last."""
 
     start_s: int
@@ -103,13 +103,13 @@ class LevelRow(NamedTuple):
     last: int
 
 
-class Levels(Struct, frozen=True):
-    """The levels of a service from some time on, and the last one before it."""
+class Series(Struct, frozen=True):
+    """The buckets of a service from some time on, and the last one before it."""
 
-    rows: list[LevelRow]
+    rows: list[BucketRow]
     """The oldest first."""
     extent: Extent
-    """``horizon_ms`` is the time before which levels were evicted. Events have a retention of their own."""
+    """``watermark_ms`` is the time before which buckets were evicted. Events have a retention of their own."""
 
 
 def select(connection: Connection, selection: Selection) -> Candidates:
@@ -120,7 +120,7 @@ def select(connection: Connection, selection: Selection) -> Candidates:
         "exact": to_json(exact),
         "prefixes": to_json(prefixes),
         "key_text": selection.key_text,
-        "places": to_json(selection.places),
+        "locations": to_json(selection.locations),
         "own": schema.subject(schema.INSTANCES_OF, selection.service_id),
         "instance": schema.tag(selection.instance_id),
         "wide": schema.WIDE_ACTIONS,
@@ -161,7 +161,8 @@ def select(connection: Connection, selection: Selection) -> Candidates:
     )
     rows = sorted(_decode_rows(text), key=lambda row: row.position, reverse=True)
     has_more = len(rows) == selection.limit or len(text or "") >= RESULT_BYTES_MAX
-    return Candidates(rows, has_more, _extent(connection, "horizon", _subject_horizon_ms(connection, exact, prefixes)))
+    watermark_ms = _subject_watermark_ms(connection, exact, prefixes)
+    return Candidates(rows, has_more, _extent(connection, "horizon", watermark_ms))
 
 
 def _effects(selection: Selection) -> str:
@@ -187,19 +188,19 @@ def _candidates(selection: Selection) -> str:
     if selection.key_text:
         conditions.append(f"(NOT flags & {Flag.KEYS} OR {_MAY_HAVE_KEY_TEXT})")
     if selection.service_id:
-        # Only instances and actions on places have tags.
+        # Only instances and actions on locations have tags.
         is_other_instance = "tag != :instance" if selection.instance_id else "false"
-        is_other_place = "tag NOT IN (SELECT value FROM json_each(:places))"
-        is_other_place += f" AND NOT EXISTS (SELECT 1 {_effects(selection)})"
-        conditions.append(f"NOT (tag != 0 AND iif(source = {LOG_ROW}, {is_other_place}, {is_other_instance}))")
+        is_other_location = "tag NOT IN (SELECT value FROM json_each(:locations))"
+        is_other_location += f" AND NOT EXISTS (SELECT 1 {_effects(selection)})"
+        conditions.append(f"NOT (tag != 0 AND iif(source = {LOG_ROW}, {is_other_location}, {is_other_instance}))")
     # The index by time lacks the body, and fetching a million bodies through it is slower than reading all subjects.
     if not selection.service_id and selection.scope is None and not selection.actor:
         return f"FROM events INDEXED BY events_by_time WHERE {' AND '.join(conditions)}"
     return f"FROM events NOT INDEXED WHERE {' AND '.join(conditions)} AND subject IN ({_SELECTED})"
 
 
-def _subject_horizon_ms(connection: Connection, exact: list[str], prefixes: list[str]) -> int:
-    """The latest horizon of these subjects. Whole kinds, of which there may be millions, are looked up in an index."""
+def _subject_watermark_ms(connection: Connection, exact: list[str], prefixes: list[str]) -> int:
+    """The latest watermark of these subjects. Whole kinds, which may have millions, are looked up in an index."""
     ((of_names, of_kinds),) = connection.execute(
         f"""
         SELECT (SELECT max(horizon) FROM subjects WHERE id IN ({_SELECTED})), (
@@ -272,12 +273,12 @@ def _latest_changes(connection: Connection, service_id: str, condition: str, lim
         {"own": name, "limit": limit},
     )
     rows = sorted(_decode_rows(text), key=lambda row: row.number, reverse=True)
-    horizon_ms = _subject_horizon_ms(connection, [name], [])
-    return Candidates(rows, len(rows) == limit, _extent(connection, "horizon", horizon_ms))
+    watermark_ms = _subject_watermark_ms(connection, [name], [])
+    return Candidates(rows, len(rows) == limit, _extent(connection, "horizon", watermark_ms))
 
 
-def levels(connection: Connection, service_id: str, width_s: int, since_s: int) -> Levels:
-    """Read the levels of a service (canonical id) that begin at ``since_s`` or later, and the one before them."""
+def series(connection: Connection, service_id: str, width_s: int, since_s: int) -> Series:
+    """Read the buckets of a service (canonical id) that begin at ``since_s`` or later, and the one before them."""
     of_service = "subject = (SELECT id FROM subjects WHERE name = :name) AND width = :width"
     ((text,),) = connection.execute(
         f"""
@@ -289,17 +290,17 @@ def levels(connection: Connection, service_id: str, width_s: int, since_s: int) 
         """,
         {"name": schema.subject(schema.INSTANCES_OF, service_id), "width": width_s, "since": since_s},
     )
-    rows = sorted(json.decode(text, type=list[LevelRow]))
-    return Levels(rows, _extent(connection, f"levels_horizon_{width_s}", 0))
+    rows = sorted(json.decode(text, type=list[BucketRow]))
+    return Series(rows, _extent(connection, f"levels_horizon_{width_s}", 0))
 
 
-def _extent(connection: Connection, horizon_name: str, subject_horizon_ms: int) -> Extent:
+def _extent(connection: Connection, watermark_name: str, subject_watermark_ms: int) -> Extent:
     value = "SELECT value FROM meta WHERE name = ?"
-    ((horizon_ms, encoded),) = connection.execute(f"SELECT ({value}), ({value})", (horizon_name, "progress"))
+    ((watermark_ms, encoded),) = connection.execute(f"SELECT ({value}), ({value})", (watermark_name, "progress"))
     progress = json.decode(encoded or "[]", type=Progress)
     return Extent(
-        horizon_ms=horizon_ms,
-        subject_horizon_ms=max(horizon_ms, subject_horizon_ms),
+        watermark_ms=watermark_ms,
+        subject_watermark_ms=max(watermark_ms, subject_watermark_ms),
         started_ms=progress.started_ms,
         gaps=progress.gaps,
         mark=progress.mark or Mark(),

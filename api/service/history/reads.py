@@ -11,7 +11,7 @@ from artemis.api.load.processes import Processes
 from artemis.api.service.history import queries
 from artemis.api.service.history.outages import queries as outage_queries
 from artemis.api.service.history.outages.queries import OutageSelection, StoredOutages
-from artemis.api.service.history.queries import Candidates, Levels, Selection
+from artemis.api.service.history.queries import Candidates, Selection, Series
 from artemis.api.service.history.recorder import Recorder
 from artemis.errors import Unavailable
 
@@ -40,8 +40,8 @@ class StoredHistory:
         async def outage_start(service_id: str) -> Stored[Candidates]:
             return Stored(*await recorder.read(lambda each: queries.outage_start(each, service_id)))
 
-        async def levels(service_id: str, width_s: int, since_s: int) -> Stored[Levels]:
-            return Stored(*await recorder.read(lambda each: queries.levels(each, service_id, width_s, since_s)))
+        async def series(service_id: str, width_s: int, since_s: int) -> Stored[Series]:
+            return Stored(*await recorder.read(lambda each: queries.series(each, service_id, width_s, since_s)))
 
         async def outages(selection: OutageSelection) -> Stored[StoredOutages]:
             return Stored(*await recorder.read(lambda each: outage_queries.select(each, selection)))
@@ -49,7 +49,7 @@ class StoredHistory:
         self._select = processes.in_consensus("history", select)
         self._latest = processes.in_consensus("history-latest", latest)
         self._outage_start = processes.in_consensus("history-outage-start", outage_start)
-        self._levels = processes.in_consensus("history-levels", levels)
+        self._series = processes.in_consensus("history-series", series)
         self._outages = processes.in_consensus("history-outages", outages)
 
     async def select(self, selection: Selection) -> Stored[Candidates]:
@@ -61,8 +61,8 @@ class StoredHistory:
     async def outage_start(self, service_id: str) -> Stored[Candidates]:
         return await _or_problem(self._outage_start(service_id))
 
-    async def levels(self, service_id: str, width_s: int, since_s: int) -> Stored[Levels]:
-        return await _or_problem(self._levels(service_id, width_s, since_s))
+    async def series(self, service_id: str, width_s: int, since_s: int) -> Stored[Series]:
+        return await _or_problem(self._series(service_id, width_s, since_s))
 
     async def outages(self, selection: OutageSelection) -> Stored[StoredOutages]:
         return await _or_problem(self._outages(selection))

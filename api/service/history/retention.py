@@ -1,7 +1,7 @@
 """Keeps the history's database within its age and its size. Runs in the writer's thread.
 
-Every deletion raises a *horizon*: the time from which a subject, or the whole history, is complete. Each transaction
-deletes a limited number of rows, which bounds the write-ahead log.
+Every deletion raises a low *watermark*: the time from which a subject, or the whole history, is complete. Each
+transaction deletes a limited number of rows, which bounds the write-ahead log.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ if TYPE_CHECKING:
     from sqlite3 import Connection
 
 RETENTION_HOURS = 30 * 24
-LEVEL_HOURS = {MINUTE_S: 25, HOUR_S: RETENTION_HOURS}
-"""How long the levels of each width are retained."""
-LEVEL_BYTES = 24
-"""The approximate size of a level. Levels may use a quarter of the database."""
+BUCKET_HOURS = {MINUTE_S: 25, HOUR_S: RETENTION_HOURS}
+"""How long the buckets of each width are retained."""
+BUCKET_BYTES = 24
+"""The approximate size of a bucket. Buckets may use a quarter of the database."""
 NEWEST_PROTECTED = 100
 """The minor events among this many newest of a subject are not evicted before its older ones."""
 
@@ -32,7 +32,7 @@ _POSITION = "subject, at, source, number"
 class _Size(NamedTuple):
     file_bytes: int
     used_bytes: int
-    levels: int
+    buckets: int
 
 
 class Retention:
@@ -58,9 +58,9 @@ class Retention:
             while self._delete_oldest(*condition):
                 pass
             self._outages.expire(*condition[1])
-        for width, hours in LEVEL_HOURS.items():
+        for width, hours in BUCKET_HOURS.items():
             if clock > hours:
-                self._delete_levels(width, now_ms // 1000 - hours * HOUR_S - width, clock - hours)
+                self._delete_buckets(width, now_ms // 1000 - hours * HOUR_S - width, clock - hours)
         self._forget_empty_subjects()
 
     def fit(self) -> None:
@@ -72,8 +72,8 @@ class Retention:
             if min(excess_bytes, size.file_bytes - size.used_bytes) > allowance.rows_max * PAGE_BYTES:
                 if not self._release_pages(size):
                     return
-            elif size.levels * LEVEL_BYTES > allowance.pages_bytes // 4:
-                self._evict_levels()
+            elif size.buckets * BUCKET_BYTES > allowance.pages_bytes // 4:
+                self._evict_buckets()
             elif size.used_bytes <= allowance.pages_bytes or not self._evict():
                 return
 
@@ -81,14 +81,14 @@ class Retention:
         return self._outages.fit() or self._evict_from_largest() or self._evict_oldest()
 
     def _size(self) -> _Size:
-        ((pages, free_pages, levels),) = self._connection.execute(
+        ((pages, free_pages, buckets),) = self._connection.execute(
             "SELECT page_count, freelist_count, (SELECT value FROM meta WHERE name = 'level_count')"
             " FROM pragma_page_count, pragma_freelist_count"
         )
         # SQLite notices this only when it next needs a page. Until then, ``fit`` would evict every row.
         if not 0 <= free_pages < pages:
             raise StoreDamaged(f"its file was damaged ({free_pages} of {pages} pages are free)")
-        return _Size(pages * PAGE_BYTES, (pages - free_pages) * PAGE_BYTES, levels or 0)
+        return _Size(pages * PAGE_BYTES, (pages - free_pages) * PAGE_BYTES, buckets or 0)
 
     def _release_pages(self, before: _Size) -> bool:
         """Give some free pages back to the file system. Returns whether the file has shrunk."""
@@ -144,22 +144,22 @@ class Retention:
         return self._write(f"DELETE FROM events WHERE ({_POSITION}) IN ({oldest})", arguments)
 
     def _forget_empty_subjects(self) -> None:
-        """Delete the subjects without events. The horizon of the whole history then stands in for theirs."""
+        """Delete the subjects without events. The watermark of the whole history then stands in for theirs."""
         empty = f"SELECT id FROM subjects INDEXED BY empty_subjects WHERE events = 0 ORDER BY id LIMIT {self._rows_max}"
-        while horizon := self._value(f"SELECT max(horizon) + 1 FROM subjects WHERE id IN ({empty})"):
-            self._write("UPDATE meta SET value = max(value, ?) WHERE name = 'horizon'", (horizon - 1,))
+        while watermark := self._value(f"SELECT max(horizon) + 1 FROM subjects WHERE id IN ({empty})"):
+            self._write("UPDATE meta SET value = max(value, ?) WHERE name = 'horizon'", (watermark - 1,))
             self._write(f"DELETE FROM levels WHERE subject IN ({empty})", ())
             self._write(f"DELETE FROM subjects WHERE id IN ({empty})", ())
 
-    def _evict_levels(self) -> None:
-        """Evict the oldest quarter of the levels of the width that has more."""
+    def _evict_buckets(self) -> None:
+        """Evict the oldest quarter of the buckets of the width that has more."""
         width, count = self._connection.execute(
             "SELECT width, count(*) FROM levels GROUP BY width ORDER BY 2 DESC, 1 LIMIT 1"
         ).fetchone()
         by_start = "SELECT start FROM levels WHERE width = ? ORDER BY start LIMIT 1 OFFSET ?"
-        self._delete_levels(width, self._value(by_start, (width, count // 4)) + 1, 2**62)
+        self._delete_buckets(width, self._value(by_start, (width, count // 4)) + 1, 2**62)
 
-    def _delete_levels(self, width: int, before_s: int, before_clock: int) -> None:
+    def _delete_buckets(self, width: int, before_s: int, before_clock: int) -> None:
         condition, arguments = "width = ? AND start < ? AND clock < ?", (width, before_s, before_clock)
         following = f"SELECT subject FROM levels WHERE subject > ? AND {condition} ORDER BY subject LIMIT ?"
         done = 0

@@ -2,6 +2,9 @@
 
 Events are clustered by *subject*, so that a service's newest events are adjacent, and evicting its oldest frees whole
 pages. A subject is a letter for its kind, followed by a name in ASCII.
+
+Three stored names differ from the code's: ``horizon`` is a watermark (see ``retention``), ``levels`` are buckets, and
+``place`` is the ordinal of an outage.
 """
 
 from __future__ import annotations
@@ -89,8 +92,8 @@ _UNCOUNT_OUTAGE: Final = """
     UPDATE outage_kinds SET periods = periods - 1, bytes = bytes - OLD.bytes WHERE kind = OLD.kind;
 """
 
-# Added to a file when it is opened. Version 0.8.0 goes on using such a file: SQLite maintains the indexes for it, but
-# it knows no new table, and it reuses the ids of evicted subjects. So a new table must refer to subjects by name.
+# Added to a file when it is opened. The previous release goes on using such a file: SQLite maintains the indexes for
+# it, but it knows no new table, and reuses the ids of evicted subjects. So a new table must refer to subjects by name.
 # A change of a statement here or in ``TABLES`` needs a new name, or ``damage`` takes the old one for damaged.
 ADDITIONS: Final = {
     "large_subjects": f"CREATE INDEX large_subjects ON subjects (bytes) WHERE {IS_LARGE_SUBJECT}",
@@ -145,8 +148,8 @@ class EncodedRow(NamedTuple):
     body: str
 
 
-class Level(NamedTuple):
-    """A row of the table ``levels``."""
+class Bucket(NamedTuple):
+    """The serving instances of a service in one minute or hour: a row of the table ``levels``."""
 
     service_id: str
     width_s: int
@@ -208,7 +211,7 @@ def subject_of(event: Event) -> str:
     return subject(ACTIONS_ON, canonical(service_id)) if service_id else WIDE_ACTIONS
 
 
-def place_of(target: Target) -> str | None:
+def location_of(target: Target) -> str | None:
     """What a pull-out of a machine or of a whole zone covers, as a string. None for other targets."""
     if target.kind == "server":
         return f"machine {canonical_address(target.name)}"
@@ -221,8 +224,8 @@ def tag(name: str) -> int:
 
 
 def tag_of(event: Event) -> int:
-    """The hash of an event's instance or place, by which queries skip others without decoding them. 0 for neither."""
+    """The hash of an event's instance or location, by which queries skip others without decoding. 0 for neither."""
     if isinstance(event, InstanceEvent):
         return tag(canonical(event.instance_id))
-    place = place_of(event.target) if isinstance(event, OperatorEvent) else None
-    return 0 if place is None else tag(place)
+    location = location_of(event.target) if isinstance(event, OperatorEvent) else None
+    return 0 if location is None else tag(location)

@@ -82,7 +82,7 @@ class _Search:
             complete_since_ms(registry, sources, self._clock.offset_ms()), registry.oldest_revision(sources)
         )
         if query.service_id and not query.required_flag:
-            await self._matcher.find_places()
+            await self._matcher.find_locations()
         database = await self._search_database()
         coverage = Coverage(database.extent, state, bool(database.problem), bool(query.service_id))
         if not query.required_flag and coverage.needs_state(self._newest.earliest_ms):
@@ -117,7 +117,7 @@ class _Search:
             scope=query.scope,
             key_prefixes=query.key_prefixes,
             key_text=query.key_text,
-            places=list(map(schema.tag, matcher.places)),
+            locations=list(map(schema.tag, matcher.locations)),
             categories=matcher.categories,
             excluded_flags=matcher.excluded_flags,
             required_flag=query.required_flag,

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from artemis.api.service.history.schema import HOUR_S, MINUTE_S, Level
+from artemis.api.service.history.schema import HOUR_S, MINUTE_S, Bucket
 from artemis.api.service.slicing import Slicer, slices, weight
 from artemis.catalog.services import ServiceView
 from artemis.changes import InstanceChange
@@ -71,14 +71,14 @@ class Uncounted(NamedTuple):
 
 
 class _Counts(Struct, gc=False):
-    """The serving instances of a service in one interval, as in ``Level``."""
+    """The serving instances of a service in one interval, as in ``Bucket``."""
 
     first: int
     minimum: int
     last: int
 
 
-class Levels:
+class Buckets:
     """The changes of the table ``levels`` in one batch."""
 
     def __init__(self) -> None:
@@ -96,10 +96,10 @@ class Levels:
                 if after < counts.minimum:
                     counts.minimum = after
 
-    def __iter__(self) -> Iterator[Level]:
+    def __iter__(self) -> Iterator[Bucket]:
         for width_s, intervals in (MINUTE_S, self._minutes), (HOUR_S, self._hours):
             for (service_id, start_s), counts in intervals.items():
-                yield Level(service_id, width_s, start_s, counts.first, counts.minimum, counts.last)
+                yield Bucket(service_id, width_s, start_s, counts.first, counts.minimum, counts.last)
 
 
 class ServingCounts(dict[str, int]):
@@ -128,8 +128,8 @@ class ServingCounts(dict[str, int]):
         if not self.faulty[service_id]:
             del self.faulty[service_id]
 
-    def advance(self, steps: Iterable[Step], at_ms: int, levels: Levels | None) -> set[str]:
-        """Update the counts to the end of a log entry, and note those that it changed in ``levels``.
+    def advance(self, steps: Iterable[Step], at_ms: int, buckets: Buckets | None) -> set[str]:
+        """Update the counts to the end of a log entry, and note those that it changed in ``buckets``.
 
         Returns the services of ``steps`` that nothing served before or after the entry.
         """
@@ -147,8 +147,8 @@ class ServingCounts(dict[str, int]):
         unserved = set()
         for service_id, count in before.items():
             after = self[service_id]
-            if after != count and levels is not None:
-                levels.note(service_id, at_ms // 1000, count, after)
+            if after != count and buckets is not None:
+                buckets.note(service_id, at_ms // 1000, count, after)
             if not (count and after):
                 unserved.add(service_id)
                 if count:

@@ -28,7 +28,7 @@ from artemis.api.service.history.outages.model import PROGRESS_NAME, Transition
 from artemis.api.service.history.outages.table import OutageTable
 from artemis.api.service.history.progress import Progress
 from artemis.api.service.history.retention import Retention
-from artemis.api.service.history.schema import EncodedRow, Level, Registrant, placeholders, to_json
+from artemis.api.service.history.schema import Bucket, EncodedRow, Registrant, placeholders, to_json
 from artemis.teams.model import Owners
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ MEMORY_BYTES = 64 * MIB
 """The size of a database in memory."""
 READ_TIMEOUT_S = 3.0
 BUSY_TIMEOUT_S = 0.1
-"""How long the writer waits for another process. It must stay free to give way when the disk fills up."""
+"""How long the writer waits for another process. It must stay free to shrink the database when the disk fills up."""
 NO_OWNERS = Owners((), "service")
 
 
@@ -240,9 +240,9 @@ class Store:
                 [self._clock(), *chain.from_iterable(rows)],
             )
 
-    def add_levels(self, levels: Sequence[Level]) -> None:
-        """Merge levels into those that are stored. Add the events first, which creates their subjects."""
-        rows = [(schema.subject(schema.INSTANCES_OF, service_id), *values) for service_id, *values in levels]
+    def add_buckets(self, buckets: Sequence[Bucket]) -> None:
+        """Merge buckets into those that are stored. Add the events first, which creates their subjects."""
+        rows = [(schema.subject(schema.INSTANCES_OF, service_id), *values) for service_id, *values in buckets]
         with self._classifying():
             self._retention().fit()
             self._write(

@@ -77,7 +77,7 @@ class OutageList:
             outages, problem = self._without_stale_ends(found), problem or "its database is behind"
         older = outages[-1].position if found.has_more else None
         gaps = [gap for gap in found.gaps if gap.since_ms <= query.until_ms and gap.until_ms > query.since_ms]
-        return OutagePage(outages, older, found.horizon_ms, gaps, problem)
+        return OutagePage(outages, older, found.watermark_ms, gaps, problem)
 
     async def dismissed_at(self, service_ids: Sequence[str], revision: int) -> set[str]:
         """Those of the services (canonical ids) whose open period was dismissed at this revision."""

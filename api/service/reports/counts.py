@@ -29,7 +29,7 @@ from artemis.model import canonical
 from artemis.registry import Registry
 
 FOLLOW_INTERVAL_S = 1.0
-FOLLOW_PAUSE_S_PER_ROW = 100e-6
+FOLLOW_PAUSE_PER_ROW_S = 100e-6
 """The background task pauses this long for each row that it has visited. A row takes about 3 µs, so the task needs only
 a few percent of a core, however large and busy the services are."""
 
@@ -296,6 +296,6 @@ class ServiceCounter:
                     rows += await table.refresh()
         finally:
             self._follower = None
-        self._pause_s = max(FOLLOW_INTERVAL_S, rows * FOLLOW_PAUSE_S_PER_ROW)
+        self._pause_s = max(FOLLOW_INTERVAL_S, rows * FOLLOW_PAUSE_PER_ROW_S)
         if any(table.has_changes for table in self._tables.values()):
             self._follow_later()

@@ -66,7 +66,7 @@ class Transition(NamedTuple):
     """None if the service serves again. Otherwise a period begins, or the open one turns out to be of this kind."""
     body: str = "null"
     """The ``Row`` of the event that begins the period, as JSON."""
-    place: int = 0
+    ordinal: int = 0
     """As in ``Outage``."""
     notes: Notes = NO_NOTES
     is_dismissal: bool = False
@@ -90,7 +90,7 @@ class Outage(Struct, frozen=True, array_like=True, gc=False):
     """As from ``schema.stored_name``."""
     since_ms: int
     revision: int
-    place: int
+    ordinal: int
     """0 if the member saw the period begin. Those that it finds after a gap share a revision, and count from 1."""
     kind: Kind
     until_ms: int | None
@@ -108,12 +108,12 @@ class Outage(Struct, frozen=True, array_like=True, gc=False):
     @property
     def position(self) -> tuple[int, int, int]:
         """Orders the list. It is the same on all members that saw the period begin."""
-        return self.since_ms, self.revision, self.place
+        return self.since_ms, self.revision, self.ordinal
 
     @property
     def is_start_unknown(self) -> bool:
         """Whether the period may have begun before ``since_ms``, in a gap."""
-        return self.place > 0
+        return self.ordinal > 0
 
 
 def service_id_of(name: str) -> str:

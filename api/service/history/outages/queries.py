@@ -53,7 +53,7 @@ class StoredOutages(Struct, frozen=True):
 
     outages: list[Outage]
     has_more: bool
-    horizon_ms: int
+    watermark_ms: int
     """Selected periods that began before this time may have been deleted."""
     gaps: tuple[Gap, ...]
     mark: Mark
@@ -63,7 +63,7 @@ class StoredOutages(Struct, frozen=True):
 def select(connection: Connection, selection: OutageSelection) -> StoredOutages:
     services, arguments = _services(selection)
     kinds = f"kind IN ({','.join(f'{kind:d}' for kind in selection.kinds)})"
-    conditions = [kinds, services, _OVERLAPS, "(at, revision, place) < (:at, :revision, :place)"]
+    conditions = [kinds, services, _OVERLAPS, "(at, revision, place) < (:at, :revision, :ordinal)"]
     if selection.is_open_only:
         conditions.append("until IS NULL")
     if not selection.has_dismissed:
@@ -77,7 +77,7 @@ def select(connection: Connection, selection: OutageSelection) -> StoredOutages:
             f" AND +{kinds} AND {_OVERLAPS})"
         )
     before = selection.before or (INT64_MAX, INT64_MAX, INT64_MAX)
-    arguments |= dict(zip(("at", "revision", "place"), before, strict=True))
+    arguments |= dict(zip(("at", "revision", "ordinal"), before, strict=True))
     arguments |= {"since": selection.since_ms, "until": selection.until_ms, "limit": selection.limit + 1}
 
     # The index has all that selects a period, so only those of the page are fetched.
@@ -108,8 +108,8 @@ def select(connection: Connection, selection: OutageSelection) -> StoredOutages:
         arguments,
     )
     progress = json.decode(encoded or "[]", type=Progress)
-    horizon_ms = max(of_kinds or 0, of_services or 0)
-    return StoredOutages(outages, count > len(outages), horizon_ms, progress.gaps, progress.mark or Mark())
+    watermark_ms = max(of_kinds or 0, of_services or 0)
+    return StoredOutages(outages, count > len(outages), watermark_ms, progress.gaps, progress.mark or Mark())
 
 
 def _services(selection: OutageSelection) -> tuple[str, dict[str, object]]:

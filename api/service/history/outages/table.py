@@ -48,7 +48,7 @@ class _Period(NamedTuple):
     until: int | None
     seen: int
     # These never change, so they are not read back.
-    place: int = 0
+    ordinal: int = 0
     at: int = 0
     bytes: int = 0
     body: str = ""
@@ -254,13 +254,13 @@ class OutageTable:
 
 def _after(latest: _Period | None, transition: Transition) -> _Period | None:
     """The period that a transition begins or changes. ``latest``: the service's last period before it."""
-    service, revision, at, kind, body, place, notes, is_dismissal = transition
+    service, revision, at, kind, body, ordinal, notes, is_dismissal = transition
     if latest is not None and revision <= latest.seen:
         return None
     if latest is None or latest.until is not None:
         if kind is None:
             return None
-        return _Period(notes, service, revision, kind, None, revision, place, at, transition.size_bytes, body)
+        return _Period(notes, service, revision, kind, None, revision, ordinal, at, transition.size_bytes, body)
     if is_dismissal:  # a repeated one changes nothing
         dismissal = notes.dismissal and (latest.notes.dismissal or notes.dismissal)
         return latest._replace(notes=replace(latest.notes, dismissal=dismissal), seen=revision)

@@ -163,9 +163,9 @@ class GapSurvey:
             self._begin(service_id, kind, removal_row(removal) if failover_revision <= removal.revision else None)
 
     def _begin(self, service_id: str, kind: Kind, row: Row | None, *, is_drain: bool = False) -> None:
-        place, notes = len(self.transitions) + 1, Notes(self._services.dismissals.get(service_id), is_drain)
+        ordinal, notes = len(self.transitions) + 1, Notes(self._services.dismissals.get(service_id), is_drain)
         name, revision = stored_name(service_id), self._after.revision
-        transition = Transition(name, revision, self._last_change_ms, kind, place=place, notes=notes)
+        transition = Transition(name, revision, self._last_change_ms, kind, ordinal=ordinal, notes=notes)
         self.transitions.append(transition if row is None else transition._replace(at=row.at, body=to_json(row)))
 
 

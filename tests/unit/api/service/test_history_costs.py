@@ -160,7 +160,7 @@ async def test_a_history_that_cannot_shrink_is_deleted_only_if_the_log_needs_the
     await outage(member, "quiet")
     with closing(sqlite3.connect(member.path)) as connection, connection:
         connection.execute("INSERT INTO meta VALUES ('ballast', zeroblob(?))", (60 * MIB,))
-    monkeypatch.setattr(disk, "GIVE_WAY_S", 0)
+    monkeypatch.setattr(disk, "SHRINK_TIMEOUT_S", 0)
     with outsider(member), member.path.open("rb") as opened:
         leave_free(member, monkeypatch, enough_mib * MIB)
         for _ in range(3):
@@ -176,12 +176,12 @@ async def test_a_history_that_cannot_shrink_is_deleted_only_if_the_log_needs_the
 
 
 async def test_a_brief_lack_of_room_deletes_nothing_unless_the_log_is_short_of_space(member, monkeypatch):
-    monkeypatch.setattr(disk, "GIVE_WAY_S", 3_600)
+    monkeypatch.setattr(disk, "SHRINK_TIMEOUT_S", 3_600)
     await outage(member, "orders")
     leave_free(member, monkeypatch, 85 * MIB)
     assert len(await names(member, "orders")) == 3
     assert member.disk_bytes()
-    monkeypatch.setattr(disk, "GIVE_WAY_S", 0)
+    monkeypatch.setattr(disk, "SHRINK_TIMEOUT_S", 0)
     await member.sync()
     assert not member.disk_bytes()
 

@@ -139,7 +139,7 @@ async def test_the_history_shrinks_and_then_stops_when_the_disk_runs_low(member,
     with_room(int(1.2 * MIB))
     assert await member.sync()
     assert member.disk_bytes() <= 1.2 * MIB
-    monkeypatch.setattr(disk, "GIVE_WAY_S", 0)
+    monkeypatch.setattr(disk, "SHRINK_TIMEOUT_S", 0)
     with_room(0)
     page = await member.page("busy")
     assert (member.disk_bytes(), len(page.rows), "nearly full" in page.problem) == (0, 20, True)

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from artemis.api.service.history import conversion
-from artemis.api.service.history.conversion import Circumstances, instance_row, public_url, without_secrets
+from artemis.api.service.history.conversion import ChangeContext, instance_row, public_url, without_secrets
 from artemis.api.service.history.model import FieldChange, InstanceEvent, KeyEvent
 from tests.support.replica import change, instance, record
 
@@ -23,7 +23,7 @@ def event_of_move(before, after):
     """The event of an instance without an IP address that registers again with another URL, and so fails its checks."""
     former, stored = (instance(url=url, health_check_url=url) for url in (before, after))
     moved = change(2, "delete", former, 0, "check-failed")
-    return instance_row(moved, 0, Circumstances(record(former), record(stored))).event
+    return instance_row(moved, 0, ChangeContext(record(former), record(stored))).event
 
 
 @pytest.mark.parametrize(
