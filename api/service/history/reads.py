@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
-from typing import Generic, TypeVar
+from collections.abc import Awaitable, Callable
+from typing import Generic, TypeVar, TypeVarTuple
 
 from msgspec import Struct
 
@@ -16,6 +16,7 @@ from artemis.api.service.history.recorder import Recorder
 from artemis.errors import Unavailable
 
 T = TypeVar("T")
+Args = TypeVarTuple("Args")
 
 
 class Stored(Struct, Generic[T], frozen=True):
@@ -28,7 +29,7 @@ class Stored(Struct, Generic[T], frozen=True):
 
 
 class StoredHistory:
-    """Each method runs the function of ``queries`` that has its name. ``outages`` runs ``outage_queries``."""
+    """Each attribute runs the function of ``queries`` that has its name. ``outages`` runs ``outage_queries``."""
 
     def __init__(self, recorder: Recorder, processes: Processes) -> None:
         async def select(selection: Selection) -> Stored[Candidates]:
@@ -46,30 +47,23 @@ class StoredHistory:
         async def outages(selection: OutageSelection) -> Stored[StoredOutages]:
             return Stored(*await recorder.read(lambda each: outage_queries.select(each, selection)))
 
-        self._select = processes.in_consensus("history", select)
-        self._latest = processes.in_consensus("history-latest", latest)
-        self._outage_start = processes.in_consensus("history-outage-start", outage_start)
-        self._series = processes.in_consensus("history-series", series)
-        self._outages = processes.in_consensus("history-outages", outages)
-
-    async def select(self, selection: Selection) -> Stored[Candidates]:
-        return await _or_problem(self._select(selection))
-
-    async def latest(self, service_id: str, instance_id: str, limit: int) -> Stored[Candidates]:
-        return await _or_problem(self._latest(service_id, instance_id, limit))
-
-    async def outage_start(self, service_id: str) -> Stored[Candidates]:
-        return await _or_problem(self._outage_start(service_id))
-
-    async def series(self, service_id: str, width_s: int, since_s: int) -> Stored[Series]:
-        return await _or_problem(self._series(service_id, width_s, since_s))
-
-    async def outages(self, selection: OutageSelection) -> Stored[StoredOutages]:
-        return await _or_problem(self._outages(selection))
+        self.select = _in_consensus(processes, "history", select)
+        self.latest = _in_consensus(processes, "history-latest", latest)
+        self.outage_start = _in_consensus(processes, "history-outage-start", outage_start)
+        self.series = _in_consensus(processes, "history-series", series)
+        self.outages = _in_consensus(processes, "history-outages", outages)
 
 
-async def _or_problem(call: Awaitable[Stored[T]]) -> Stored[T]:
-    try:
-        return await call
-    except Unavailable as exc:  # a worker got no response from the consensus process
-        return Stored(None, exc.message)
+def _in_consensus(
+    processes: Processes, name: str, query: Callable[[*Args], Awaitable[Stored[T]]]
+) -> Callable[[*Args], Awaitable[Stored[T]]]:
+    """Like ``Processes.in_consensus``, but a failed call becomes the ``problem`` of its result."""
+    remote = processes.in_consensus(name, query)
+
+    async def call(*args: *Args) -> Stored[T]:
+        try:
+            return await remote(*args)
+        except Unavailable as exc:  # a worker got no response from the consensus process
+            return Stored(None, exc.message)
+
+    return call

@@ -25,7 +25,7 @@ from artemis.api.service.history.errors import StoreBlocked, StoreDamaged, Store
 from artemis.api.service.history.leaders import LeaderWatch
 from artemis.api.service.history.session import Batch, Session
 from artemis.api.service.history.store import READ_TIMEOUT_S, Store
-from artemis.api.service.history.threads import Threads
+from artemis.api.service.history.threads import CallThread, InlineCalls, Threads
 from artemis.api.service.history.writer import Writer
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 
@@ -86,7 +86,10 @@ class Recorder:
         self._node = node
         self._clock = WallClock(node, now_ms)
         self._store = store
-        self._threads = Threads.for_disk(FLUSH_TIMEOUT_S) if store and store.is_on_disk else Threads.inline()
+        if store is not None and store.is_on_disk:
+            self._threads = Threads(CallThread("history writer"), CallThread("history reader"), FLUSH_TIMEOUT_S)
+        else:
+            self._threads = Threads(InlineCalls(), InlineCalls(), None)
         self._leaders = LeaderWatch(node)
         self._state: State = Recording()
         self._last_gap: _LastGap | None = None

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from msgspec import json
+from msgspec import Struct, json
 
 from artemis.api.service.history.model import (
     Event,
@@ -148,7 +148,7 @@ class EncodedRow(NamedTuple):
     body: str
 
 
-class Bucket(NamedTuple):
+class Bucket(Struct, gc=False):
     """The serving instances of a service in one minute or hour: a row of the table ``levels``."""
 
     service_id: str

@@ -8,7 +8,7 @@ status ``starting`` is no fault either: Eureka's clients register with it at eve
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -70,36 +70,18 @@ class Uncounted(NamedTuple):
     """Frozen. None if all its instances serve, so that none is faulty."""
 
 
-class _Counts(Struct, gc=False):
-    """The serving instances of a service in one interval, as in ``Bucket``."""
-
-    first: int
-    minimum: int
-    last: int
-
-
-class Buckets:
-    """The changes of the table ``levels`` in one batch."""
-
-    def __init__(self) -> None:
-        self._minutes: dict[tuple[str, int], _Counts] = {}
-        """By service id and start."""
-        self._hours: dict[tuple[str, int], _Counts] = {}
+class Buckets(dict[tuple[str, int, int], Bucket]):
+    """The changes of the table ``levels`` in one batch, by service id, width and start."""
 
     def note(self, service_id: str, at_s: int, before: int, after: int) -> None:
-        for width_s, intervals in (MINUTE_S, self._minutes), (HOUR_S, self._hours):
-            key = service_id, at_s - at_s % width_s
-            if (counts := intervals.get(key)) is None:
-                intervals[key] = _Counts(before, after, after)
+        for width_s in MINUTE_S, HOUR_S:
+            key = service_id, width_s, at_s - at_s % width_s
+            if (bucket := self.get(key)) is None:
+                self[key] = Bucket(*key, before, after, after)
             else:
-                counts.last = after
-                if after < counts.minimum:
-                    counts.minimum = after
-
-    def __iter__(self) -> Iterator[Bucket]:
-        for width_s, intervals in (MINUTE_S, self._minutes), (HOUR_S, self._hours):
-            for (service_id, start_s), counts in intervals.items():
-                yield Bucket(service_id, width_s, start_s, counts.first, counts.minimum, counts.last)
+                bucket.last = after
+                if after < bucket.minimum:
+                    bucket.minimum = after
 
 
 class ServingCounts(dict[str, int]):

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from msgspec import DecodeError, json
+from msgspec.structs import astuple
 
 from artemis.api.service.history import schema
 from artemis.api.service.history.disk import FILE_NAME, MIB, PAGE_BYTES, DiskBudget, previous_of
@@ -242,7 +243,9 @@ class Store:
 
     def add_buckets(self, buckets: Sequence[Bucket]) -> None:
         """Merge buckets into those that are stored. Add the events first, which creates their subjects."""
-        rows = [(schema.subject(schema.INSTANCES_OF, service_id), *values) for service_id, *values in buckets]
+        rows = [
+            (schema.subject(schema.INSTANCES_OF, service_id), *values) for service_id, *values in map(astuple, buckets)
+        ]
         with self._classifying():
             self._retention().fit()
             self._write(

@@ -66,11 +66,3 @@ class Threads(NamedTuple):
     reader: Calls
     timeout_s: float | None
     """How long a read waits for the writer. None for no limit, and then reads have none either."""
-
-    @classmethod
-    def for_disk(cls, timeout_s: float) -> Threads:
-        return cls(CallThread("history writer"), CallThread("history reader"), timeout_s)
-
-    @classmethod
-    def inline(cls) -> Threads:
-        return cls(InlineCalls(), InlineCalls(), None)

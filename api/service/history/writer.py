@@ -162,7 +162,7 @@ class Writer:
         registrants = Registrants(stored, self._deleted_tokens)
         conversion = BatchConversion(session, batch, registrants, recorded_index)
         await self._add_events(conversion.slices())
-        await self._submit_in_chunks(store.add_buckets, list(conversion.buckets))
+        await self._submit_in_chunks(store.add_buckets, list(conversion.buckets.values()))
         followed = self._outages_revision
         await self._submit_transitions([each for each in conversion.transitions if each.revision > followed])
         await self._submit_in_chunks(store.delete_registrants, registrants.ended)
