@@ -165,17 +165,16 @@ def released_weights(rule: RouteRule) -> dict[GroupKey, int]:
     return {link.group: fixed_weight(link.weight) for link in rule.links}
 
 
-def describe_rule(rule: RouteRule, *, with_zones: bool = False) -> Rule:
+def describe_rule(rule: RouteRule) -> Rule:
     """The definition of a rule.
 
-    The weights of the canary rule apply to all zones, so its definition lists zones only if some are excluded, or with
-    ``with_zones``.
+    The weights of the canary rule apply to all zones, so its definition lists zones only if some are excluded.
     """
     weights = released_weights(rule)
     by_name = weights_by_name(WeightedGroup(key.path, key.name, weight) for key, weight in weights.items())
     excludes_zones = any(by_name[key.name] and not weight for key, weight in weights.items())
     sums = Counter[tuple[str, str | None]]()
-    if canonical(rule.name) == CANARY and not excludes_zones and not with_zones:
+    if canonical(rule.name) == CANARY and not excludes_zones:
         sums.update({(name, None): weight for name, weight in by_name.items()})
     else:
         for key, weight in weights.items():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterator, Sequence
+from contextlib import aclosing
 from typing import NamedTuple
 
 import msgspec
@@ -105,7 +106,7 @@ class DefinitionReads:
         else:
             rows = self._of_services(registry, kind, canonical(prefix), self._authorizer.scope_of(principal), after)
         read_scope = None if kind in ("key", "team") else self._authorizer.read_scope(principal)
-        try:
+        async with aclosing(rows):
             async for ref, found in rows:
                 if not may_read(read_scope, ref.service_id):
                     await slicer.spend()
@@ -128,8 +129,6 @@ class DefinitionReads:
                 if len(page.definitions) + len(page.skipped) >= PAGE_ROWS_MAX or size >= PAGE_BYTES_MAX:
                     return page._replace(last=ref)
                 await slicer.spend(1 + row_bytes // INSTANCE_BYTES)
-        finally:
-            await rows.aclose()
         return page
 
     def _hidden_values(self, registry: Registry, ref: ObjectRef, definition: Definition) -> Iterator[HiddenValue]:
