@@ -95,17 +95,17 @@ class OutageReport:
             return None
         stored = await self._history.stored.outage_start(service_id)
         if stored.problem or stored.found is None:
-            return Finding("outage", f"This member cannot tell since when none is available, because {stored.problem}.")
+            return Finding("outage", f"This member cannot tell since when none has served, because {stored.problem}.")
         extent = stored.found.extent
         for row in stored.found.rows:
             if isinstance(row.event, InstanceEvent) and not any(gap.ends_after(row) for gap in extent.gaps):
                 cause = await self._cause(service_id, row.event)
-                return Finding("outage", f"None has been available since {format_time(row.at)}, when {cause}")
+                return Finding("outage", f"None has served since {format_time(row.at)}, when {cause}")
         if not extent.detailed_since_ms:
-            return Finding("outage", "None has ever been available.")
+            return Finding("outage", "None has ever served.")
         return Finding(
             "outage",
-            f"None has been available since {format_time(extent.detailed_since_ms)} or earlier. This member's history"
+            f"None has served since {format_time(extent.detailed_since_ms)} or earlier. This member's history"
             " is incomplete before then; another member may know more.",
         )
 

@@ -157,7 +157,7 @@ def test_a_wrong_port_of_a_checked_instance_shows_with_the_old_address(site):
     assert f"was {HOST}:{port}, is {HOST}:9" in row
     assert row.endswith("deploy-job")
     assert any(f" 0 port {port} -> 9," in line for line in site.lines("history checked --wide"))
-    cause = "None has been available since 20.* UTC, when the last one, 'a', was registered with another address"
+    cause = "None has served since 20.* UTC, when the last one, 'a', was registered with another address"
     cause += rf" by {HOST} \(token deploy-job\): port {port} -> 9"
     assert re.search(cause, site.artemis("why checked").out)
     assert re.search(cause, text_of(site.console("why", service="checked")))

@@ -65,9 +65,7 @@ async def test_a_pull_out_under_a_wrong_clock_is_not_blamed_for_a_later_outage(m
     member.cluster.advance(later_ms)
     member.node.catch_up()
 
-    assert f"None has been available since {since}, when the last one, '{FIRST.instance_id}', was unreg" in await why(
-        member
-    )
+    assert f"None has served since {since}, when the last one, '{FIRST.instance_id}', was unreg" in await why(member)
     assert set((await last_levels(member)).values()) == {0}
     times = [row.at for row in await member.rows("orders")]
     assert times == sorted(times, reverse=True), "the listing stays in the order of time"
@@ -144,7 +142,7 @@ async def test_the_chart_ends_with_the_true_level_and_why_names_the_last_cause(m
         minute = member.now_ms() // MINUTE_MS
         if all(row.at // MINUTE_MS != minute for row in await member.rows("orders")):
             assert levels["1h"] == len(registered)
-        cause = f"None has been available since {since}, when the last one, '{changed.instance_id}', was unregistered"
+        cause = f"None has served since {since}, when the last one, '{changed.instance_id}', was unregistered"
         assert (cause in await why(member)) == (not registered)
 
 
