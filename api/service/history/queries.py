@@ -200,7 +200,7 @@ def _candidates(selection: Selection) -> str:
 
 
 def _subject_watermark_ms(connection: Connection, exact: list[str], prefixes: list[str]) -> int:
-    """The latest watermark of these subjects. Whole kinds, which may have millions, are looked up in an index."""
+    """The latest watermark of these subjects. Whole kinds, with millions of subjects, are looked up in an index."""
     ((of_names, of_kinds),) = connection.execute(
         f"""
         SELECT (SELECT max(horizon) FROM subjects WHERE id IN ({_SELECTED})), (

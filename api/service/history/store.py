@@ -231,9 +231,8 @@ class Store:
         names = [(name,) for name in dict.fromkeys([row.subject for row in rows])]
         with self._classifying():
             self._retention().fit()
-            self._write(
-                f"INSERT OR IGNORE INTO subjects (name) VALUES {placeholders(names)}", [*chain.from_iterable(names)]
-            )
+            statement = f"INSERT OR IGNORE INTO subjects (name) VALUES {placeholders(names)}"
+            self._write(statement, [*chain.from_iterable(names)])
             self._write(
                 "INSERT OR IGNORE INTO events (subject, at, source, number, flags, tag, action, body, clock)"
                 " SELECT subjects.id, column2, column3, column4, column5, column6, column7, column8, ?"
@@ -243,9 +242,7 @@ class Store:
 
     def add_buckets(self, buckets: Sequence[Bucket]) -> None:
         """Merge buckets into those that are stored. Add the events first, which creates their subjects."""
-        rows = [
-            (schema.subject(schema.INSTANCES_OF, service_id), *values) for service_id, *values in map(astuple, buckets)
-        ]
+        rows = [(schema.subject(schema.INSTANCES_OF, each.service_id), *astuple(each)[1:]) for each in buckets]
         with self._classifying():
             self._retention().fit()
             self._write(

@@ -95,7 +95,7 @@ class OutageReport:
             return None
         stored = await self._history.stored.outage_start(service_id)
         if stored.problem or stored.found is None:
-            return Finding("outage", f"This member cannot tell since when none has served, because {stored.problem}.")
+            return Finding("outage", f"This member cannot tell when the last one served, because {stored.problem}.")
         extent = stored.found.extent
         for row in stored.found.rows:
             if isinstance(row.event, InstanceEvent) and not any(gap.ends_after(row) for gap in extent.gaps):
