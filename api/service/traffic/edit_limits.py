@@ -115,7 +115,7 @@ def _check_change_of_weights(command: Manage, management: Traffic) -> None:
 
 
 def written_bytes(command: Manage, management: Traffic) -> int:
-    """The cost of a command that has passed ``check_cost``."""
+    """The bytes that ``check_cost`` charges for a command. Unlike that function, this does not stop at a limit."""
     return sum(_written(command, management))
 
 

@@ -4,6 +4,11 @@ A *former* group has the weight 0 in all zones, released and staged, both before
 latest ones stay in the rule, so that they get requests if no group with a weight has an instance. An older one is
 unlinked unless it is still *in use*: without its link, callers would treat its instances differently, or an operator
 would lose sight of something that belongs to it.
+
+This upkeep must never cause the rejection of the change that carries it, which may be an urgent rollback. Each edit of
+a link writes the whole rule, and ``edit_limits`` rejects a command that writes too much. So the upkeep gets only half
+of the bytes that it could use. The other half is for what is not known here: the author, the reason and the pull-outs.
+The cost is that a very large rule takes several changes to shrink.
 """
 
 from __future__ import annotations
@@ -14,21 +19,25 @@ from typing import NamedTuple
 from msgspec.msgpack import encode
 
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
-from artemis.api.service.traffic.edit_limits import ITEMS_MAX, ROUTED_BYTES, RULE_BYTES_MAX, WRITTEN_BYTES_MAX
-from artemis.api.service.traffic.rule_plans import Weights
+from artemis.api.service.traffic.edit_limits import ITEMS_MAX, RULE_BYTES_MAX, WRITTEN_BYTES_MAX, written_bytes
+from artemis.api.service.traffic.rule_plans import Weights, nonzero
 from artemis.model import canonical
 from artemis.registry import Registry
-from artemis.traffic.model import GroupKey, RouteRule
+from artemis.traffic.edits import Edit, Manage, PutLink, ReleaseLink
+from artemis.traffic.model import Author, GroupKey, Link, RouteRule
+from artemis.traffic.part import Traffic
 from artemis.traffic.routes import fixed_weight
 from artemis.traffic.weights import group_name
 
 KEPT_MAX = 10
 """How many former groups a rule keeps in any case: those that were added to it last."""
 RESTATED_LINKS_MAX = 48
-"""A change writes the weight 0 of kept groups again, so that the log lists them, unless that is more links, or a
-large rule."""
+"""A change writes the weight 0 of the kept groups again, so that the log lists them, unless it would then write more
+links than this."""
 UNLINKED_LINKS_MAX = 120
 """How many links one change removes. Later changes remove the rest."""
+EDITS_PER_WEIGHT = 4
+"""A weight may take an edit each to create its group, to stage it, to release it, and to end the group's rollback."""
 
 
 class FormerGroups(NamedTuple):
@@ -43,52 +52,73 @@ async def former_groups(
     registry: Registry, rule: RouteRule, weights: Weights, *, stage: bool, planned: Iterable[GroupKey] = ()
 ) -> FormerGroups:
     """Decide on the former groups of a rule that gets ``weights``. ``planned``: groups that will get instances."""
-    weighted = {link.group.name.strip() for link in rule.links if (link.weight, link.unreleased_weight) != (0, 0)}
-    weighted |= {key.name.strip() for key, weight in weights.items() if weight}
+    former = _former_links(rule, weights)
+    if not former:
+        return FormerGroups()
+    older = list(former)[:-KEPT_MAX]
+    all_keys = {link.group for link in rule.links} | weights.keys()
+    untouched = frozenset(key for name in older for key in former[name])
+    written = all_keys - untouched
+    if len(written) > RESTATED_LINKS_MAX or _cost(registry.traffic, rule, written) > WRITTEN_BYTES_MAX // 2:
+        untouched = frozenset(key for keys in former.values() for key in keys)
+
+    # A rollback restores the weights from before the last change of weights. The groups that had one then are not
+    # former groups during that change, but would be in a later write that changes no weight.
+    released = nonzero({link.group: fixed_weight(link.weight) for link in rule.links})
+    if not older or stage or released == nonzero(weights):
+        return FormerGroups(untouched)
+
+    room = min(UNLINKED_LINKS_MAX, _removals_max(registry.traffic, rule, all_keys - untouched))
+    in_use = {key.name.strip() for key in (*weights, *planned)} | await _names_in_use(registry, rule)
+    unlinked: list[GroupKey] = []
+    for name in older:
+        if name not in in_use and len(unlinked) + len(former[name]) <= room:
+            unlinked += former[name]
+    return FormerGroups(untouched, tuple(unlinked))
+
+
+def left_behind(management: Traffic, rule: RouteRule, weights: Weights) -> FormerGroups:
+    """Decide on the links of a deleted rule that is created again with ``weights``.
+
+    Other links with a weight must go, because they would get requests. Those without one go as far as there is room.
+    """
+    others = [link for link in rule.links if link.group not in weights]
+    weighted = [link.group for link in others if _has_weight(link)]
+    former = [link.group for link in others if not _has_weight(link)]
+    spare_edits = ITEMS_MAX - EDITS_PER_WEIGHT * len(weights) - 1  # one edit restores the rule itself
+    room = min(spare_edits, _removals_max(management, rule, weights)) - len(weighted)
+    return FormerGroups(frozenset(former), (*weighted, *former[: max(0, room)]))
+
+
+def _has_weight(link: Link) -> bool:
+    """Whether a link has a released or staged weight other than 0. None stands for a default above 0."""
+    return (link.weight, link.unreleased_weight) != (0, 0)
+
+
+def _former_links(rule: RouteRule, weights: Weights) -> dict[str, list[GroupKey]]:
+    """The links of each former group by its name, the oldest group first."""
+    weighted = {link.group.name.strip() for link in rule.links if _has_weight(link)}
+    weighted |= {key.name.strip() for key in nonzero(weights)}
     by_name: dict[str, list[GroupKey]] = {}
     for link in rule.links:
         if (name := link.group.name.strip()) not in weighted:
             by_name.setdefault(name, []).append(link.group)
-    older = list(by_name)[:-KEPT_MAX]
-    untouched = {key for name in older for key in by_name[name]}
-    all_keys = {link.group for link in rule.links} | weights.keys()
-    restated = len(all_keys) - len(untouched)
-    if restated > RESTATED_LINKS_MAX or _cost(rule, restated) > WRITTEN_BYTES_MAX // 2:
-        untouched = {key for keys in by_name.values() for key in keys}
-
-    # A rollback restores the weights from before the last change of weights. The groups that had one then are not
-    # former groups during that change, but would be in a later write that changes no weight.
-    released = {link.group: weight for link in rule.links if (weight := fixed_weight(link.weight))}
-    if not older or stage or released == {key: weight for key, weight in weights.items() if weight}:
-        return FormerGroups(frozenset(untouched))
-
-    in_use = {key.name.strip() for key in (*weights, *planned)} | await _names_in_use(registry, rule)
-    room = min(UNLINKED_LINKS_MAX, _removals_max(rule, len(all_keys) - len(untouched)))
-    unlinked: list[GroupKey] = []
-    for name in older:
-        if name not in in_use and len(unlinked) + len(by_name[name]) <= room:
-            unlinked += by_name[name]
-    return FormerGroups(frozenset(untouched), tuple(unlinked))
+    return by_name
 
 
-def left_behind(rule: RouteRule, weights: Weights) -> FormerGroups:
-    """Decide on the links of a deleted rule that is created again with ``weights``. All others go, if that is possible
-    in one request. Otherwise some stay as former groups."""
-    others = [link for link in rule.links if link.group not in weights]
-    weighted = [link.group for link in others if (link.weight, link.unreleased_weight) != (0, 0)]
-    former = [link.group for link in others if (link.weight, link.unreleased_weight) == (0, 0)]
-    room = min(ITEMS_MAX - 4 * len(weights) - 1, _removals_max(rule, len(weights)))
-    return FormerGroups(frozenset(former), (*weighted, *former[: max(0, room - len(weighted))]))
+def _cost(management: Traffic, rule: RouteRule, written: Iterable[GroupKey]) -> int:
+    """The bytes that ``check_cost`` charges for staging and releasing the weights of the ``written`` links."""
+    edits: list[Edit] = []
+    for key in written:
+        edits += [PutLink(rule.name, key, 0), ReleaseLink(rule.name, key)]
+    return written_bytes(Manage(tuple(edits), Author()), management)
 
 
-def _cost(rule: RouteRule, weight_count: int) -> int:
-    """About what ``check_cost`` charges for setting so many weights. Each takes two edits of the whole rule."""
-    return len(encode(rule)) * (2 * weight_count + 1) + ROUTED_BYTES * len(rule.links)
-
-
-def _removals_max(rule: RouteRule, weight_count: int) -> int:
-    """How many links a change may remove. They get only half of what it leaves, so they never cause its refusal."""
-    return (RULE_BYTES_MAX - _cost(rule, weight_count)) // 2 // len(encode(rule))
+def _removals_max(management: Traffic, rule: RouteRule, written: Iterable[GroupKey]) -> int:
+    """How many links a change may remove besides setting the weights of the ``written`` ones."""
+    spare_bytes = RULE_BYTES_MAX - _cost(management, rule, written)
+    bytes_per_removal = len(encode(rule))
+    return spare_bytes // 2 // bytes_per_removal
 
 
 async def _names_in_use(registry: Registry, rule: RouteRule) -> set[str]:

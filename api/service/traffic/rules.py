@@ -305,7 +305,7 @@ class RuleService:
         if rule is None:
             former = FormerGroups()
         elif rule.deleted:  # creating it again would restore its links
-            former = left_behind(rule, weights)
+            former = left_behind(self._node.registry.traffic, rule, weights)
         else:
             former = await former_groups(self._node.registry, rule, weights, stage=stage, planned=planned)
         return list(self._weight_edits(service_id, name, weights, former, stage=stage))
