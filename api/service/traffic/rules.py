@@ -242,7 +242,7 @@ class RuleService:
             raise Rejected(f"rule: {shown(rule.name)} has no earlier weights. To withdraw a group, run: {command}")
 
         # Other groups that have been rolled back since they had these weights stay out.
-        returning = history.withdrawn() & {key.name.strip() for key in history.previous}
+        returning = history.withdrawn & {key.name.strip() for key in history.previous}
         left_out = [key for key in history.previous if rollbacks.excludes(key) and key.name.strip() not in returning]
         weights = {key: weight for key, weight in history.previous.items() if key not in left_out}
         if not weights:
@@ -262,7 +262,7 @@ class RuleService:
         edits = await self.weight_edits(service_id, name, weights)
         edits += rollbacks.end(key for key in rollbacks.pulled_out if key.name.strip() in returning)
         # A group that the last change has resumed is rolled back again.
-        resumed = {key.name for key in history.resumed() if planner.current[key]} - {key.name for key in weights}
+        resumed = {key.name for key in history.resumed if planner.current[key]} - {key.name for key in weights}
         edits += rollbacks.begin(key for key in planner.current if key.name in resumed)
         return _Plan(keeping_out(edits, planner, weights), warnings)
 
