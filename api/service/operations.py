@@ -7,6 +7,7 @@ only because they have their own names in the metrics and in the audit log.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Literal
 
 from msgspec import Struct
@@ -72,35 +73,27 @@ INSTANCES = ("instances", "failed")
 """The audit subject of a write to instances: lists of ``region/service/instance``."""
 
 
+# Kinds of operations. Those with ``read_limit="applied"`` promise that the handler applies a token's read limit.
+
+service_read = partial(Operation, permission="read", read_limit="applied")
+service_change = partial(
+    Operation, permission="operate", read_limit="applied", per_service=True, writes=True, rate_limit="manage"
+)
+"""An operator's change. The service layer must enforce the token's limits to certain services."""
+_instance_write = partial(Operation, permission="register", read_limit="applied", writes=True, audit_subject=INSTANCES)
+_heartbeat = partial(
+    Operation, permission="register", read_limit="applied", writes=True, is_heartbeat=True, rate_limit="heartbeat"
+)
+_admin_change = partial(Operation, permission="admin", writes=True)
+_host_change = partial(
+    Operation, permission="operate", writes=True, rate_limit="manage", audit_subject=("consul_node",)
+)
+
 # Registration
 
-REGISTER = Operation(
-    name="register",
-    permission="register",
-    read_limit="applied",
-    writes=True,
-    rate_limit="register",
-    audit_subject=INSTANCES,
-    openapi="registerInstances",
-)
-HEARTBEAT = Operation(
-    name="heartbeat",
-    permission="register",
-    read_limit="applied",
-    writes=True,
-    is_heartbeat=True,
-    rate_limit="heartbeat",
-    openapi="renewLeases",
-)
-UNREGISTER = Operation(
-    name="unregister",
-    permission="register",
-    read_limit="applied",
-    writes=True,
-    rate_limit="unregister",
-    audit_subject=INSTANCES,
-    openapi="unregisterInstances",
-)
+REGISTER = _instance_write(name="register", rate_limit="register", openapi="registerInstances")
+HEARTBEAT = _heartbeat(name="heartbeat", openapi="renewLeases")
+UNREGISTER = _instance_write(name="unregister", rate_limit="unregister", openapi="unregisterInstances")
 MIRROR_WRITE = Operation(
     name="mirror-write", permission="register", writes=True, rate_limit="register", audit_subject=INSTANCES
 )
@@ -108,219 +101,86 @@ MIRROR_READ = Operation(name="mirror-read", permission="read")
 
 # Discovery
 
-LOOKUP = Operation(name="lookup", permission="read", read_limit="applied", openapi="lookUpServices")
-GET_SERVICE = Operation(name="service", permission="read", read_limit="applied", openapi="getService")
-GET_SERVICES = Operation(name="services", permission="read", read_limit="applied", openapi="listServices")
+LOOKUP = service_read(name="lookup", openapi="lookUpServices")
+GET_SERVICE = service_read(name="service", openapi="getService")
+GET_SERVICES = service_read(name="services", openapi="listServices")
 GET_DELTA = Operation(name="delta", permission="read")
-WATCH = Operation(name="watch", permission="read", read_limit="applied", waits=True, openapi="watchChanges")
+WATCH = service_read(name="watch", waits=True, openapi="watchChanges")
 LIST_REGISTRY_NODES = Operation(
     name="nodes", permission="read", read_limit="unaffected", rate_limit="up-registry-nodes", openapi="listNodes"
 )
 LIST_DISCOVERY_NODES = Operation(
     name="nodes", permission="read", read_limit="unaffected", rate_limit="up-discovery-nodes"
 )
-PROMETHEUS = Operation(name="prometheus", permission="read", read_limit="applied")
-TRAEFIK = Operation(name="traefik", permission="read", read_limit="applied")
-ENVOY = Operation(name="envoy", permission="read", read_limit="applied")
-XDS = Operation(name="xds", permission="read", read_limit="applied", waits=True)
+PROMETHEUS = service_read(name="prometheus")
+TRAEFIK = service_read(name="traefik")
+ENVOY = service_read(name="envoy")
+XDS = service_read(name="xds", waits=True)
 
 # Health checks
 
-LIST_CHECKS = Operation(name="list-checks", permission="read", read_limit="applied", openapi="listChecks")
-REPORT_CHECK = Operation(
-    name="report-check",
-    permission="register",
-    read_limit="applied",
-    writes=True,
-    is_heartbeat=True,
-    rate_limit="heartbeat",
-    openapi="reportCheck",
-)
-RUN_CHECKS = Operation(
-    name="run-checks",
-    permission="operate",
-    read_limit="applied",
-    per_service=True,
-    writes=True,
-    rate_limit="manage",
-    audit_subject=("instance_id",),
-    openapi="runChecks",
-)
+LIST_CHECKS = service_read(name="list-checks", openapi="listChecks")
+REPORT_CHECK = _heartbeat(name="report-check", openapi="reportCheck")
+RUN_CHECKS = service_change(name="run-checks", audit_subject=("instance_id",), openapi="runChecks")
 
 # Traffic
 
 _TARGET = ("instance", "machine", "zone", "group")
-PULL_OUT = Operation(
-    name="pull-out",
-    permission="operate",
-    read_limit="applied",
-    per_service=True,
-    writes=True,
-    rate_limit="manage",
-    audit_subject=_TARGET,
-    openapi="pullOut",
-)
-BRING_BACK = Operation(
-    name="bring-back",
-    permission="operate",
-    read_limit="applied",
-    per_service=True,
-    writes=True,
-    rate_limit="manage",
-    audit_subject=_TARGET,
-    openapi="bringBack",
-)
-SET_RULE = Operation(
-    name="set-rule",
-    permission="operate",
-    read_limit="applied",
-    per_service=True,
-    writes=True,
-    rate_limit="manage",
-    audit_subject=("rule",),
-    openapi="setRule",
-)
-RELEASE_RULE = Operation(
-    name="release",
-    permission="operate",
-    read_limit="applied",
-    per_service=True,
-    writes=True,
-    rate_limit="manage",
-    audit_subject=("rule",),
-    openapi="release",
-)
-PROMOTE_GROUP = Operation(
-    name="promote-group",
-    permission="operate",
-    read_limit="applied",
-    per_service=True,
-    writes=True,
-    rate_limit="manage",
-    audit_subject=("rule",),
-    openapi="promoteGroup",
-)
-ROLL_BACK_RULE = Operation(
-    name="rollback",
-    permission="operate",
-    read_limit="applied",
-    per_service=True,
-    writes=True,
-    rate_limit="manage",
-    audit_subject=("rule",),
-    openapi="rollBackRule",
-)
-DELETE_RULE = Operation(
-    name="delete-rule",
-    permission="operate",
-    read_limit="applied",
-    per_service=True,
-    writes=True,
-    rate_limit="manage",
-    audit_subject=("rule",),
-    openapi="deleteRule",
-)
-GET_TRAFFIC = Operation(name="traffic", permission="read", read_limit="applied", openapi="getTraffic")
+PULL_OUT = service_change(name="pull-out", audit_subject=_TARGET, openapi="pullOut")
+BRING_BACK = service_change(name="bring-back", audit_subject=_TARGET, openapi="bringBack")
+SET_RULE = service_change(name="set-rule", audit_subject=("rule",), openapi="setRule")
+RELEASE_RULE = service_change(name="release", audit_subject=("rule",), openapi="release")
+PROMOTE_GROUP = service_change(name="promote-group", audit_subject=("rule",), openapi="promoteGroup")
+ROLL_BACK_RULE = service_change(name="rollback", audit_subject=("rule",), openapi="rollBackRule")
+DELETE_RULE = service_change(name="delete-rule", audit_subject=("rule",), openapi="deleteRule")
+GET_TRAFFIC = service_read(name="traffic", openapi="getTraffic")
 
 # Reports
 
-GET_HISTORY = Operation(name="history", permission="read", read_limit="applied", openapi="getHistory")
-GET_AVAILABILITY = Operation(name="availability", permission="read", read_limit="applied", openapi="getAvailability")
-LIST_OUTAGES = Operation(name="list-outages", permission="read", read_limit="applied", openapi="listOutages")
-EXPLAIN = Operation(name="why", permission="read", read_limit="applied", openapi="explain")
-LIST_SERVICES = Operation(name="list-services", permission="read", read_limit="applied", openapi="listServiceCounts")
-LIST_INSTANCES = Operation(name="list-instances", permission="read", read_limit="applied", openapi="listInstances")
-LIST_MACHINES = Operation(name="list-machines", permission="read", read_limit="applied", openapi="listMachines")
-LIST_LOST_SERVICES = Operation(
-    name="list-lost-services", permission="read", read_limit="applied", openapi="listLostServices"
-)
-DISMISS_LOSSES = Operation(
-    name="dismiss-losses",
-    permission="operate",
-    read_limit="applied",
-    per_service=True,
-    writes=True,
-    rate_limit="manage",
-    audit_subject=("services",),
-    openapi="dismissLosses",
-)
+GET_HISTORY = service_read(name="history", openapi="getHistory")
+GET_AVAILABILITY = service_read(name="availability", openapi="getAvailability")
+LIST_OUTAGES = service_read(name="list-outages", openapi="listOutages")
+EXPLAIN = service_read(name="why", openapi="explain")
+LIST_SERVICES = service_read(name="list-services", openapi="listServiceCounts")
+LIST_INSTANCES = service_read(name="list-instances", openapi="listInstances")
+LIST_MACHINES = service_read(name="list-machines", openapi="listMachines")
+LIST_LOST_SERVICES = service_read(name="list-lost-services", openapi="listLostServices")
+DISMISS_LOSSES = service_change(name="dismiss-losses", audit_subject=("services",), openapi="dismissLosses")
 
 # Regions
 
 READ_EXPORT = Operation(name="export", permission="export", waits=True, openapi="readExport")
-LIST_REGIONS = Operation(name="list-regions", permission="read", read_limit="applied", openapi="listRegions")
-EXPORT_REGION = Operation(
-    name="export-region", permission="admin", writes=True, audit_subject=("exported_to",), openapi="exportToRegion"
-)
-UNEXPORT_REGION = Operation(
-    name="unexport-region", permission="admin", writes=True, audit_subject=("unexported",), openapi="deleteExport"
-)
-IMPORT_REGION = Operation(
-    name="import-region", permission="admin", writes=True, audit_subject=("imported",), openapi="importRegion"
-)
-REMOVE_REGION = Operation(
-    name="remove-region", permission="admin", writes=True, audit_subject=("removed",), openapi="removeImport"
-)
-LIST_FAILOVER = Operation(name="list-failover", permission="read", read_limit="applied", openapi="listFailover")
-SET_FAILOVER = Operation(
-    name="set-failover",
-    permission="operate",
-    read_limit="applied",
-    per_service=True,
-    writes=True,
-    rate_limit="manage",
-    audit_subject=("service_id",),
-    openapi="setFailover",
-)
+LIST_REGIONS = service_read(name="list-regions", openapi="listRegions")
+EXPORT_REGION = _admin_change(name="export-region", audit_subject=("exported_to",), openapi="exportToRegion")
+UNEXPORT_REGION = _admin_change(name="unexport-region", audit_subject=("unexported",), openapi="deleteExport")
+IMPORT_REGION = _admin_change(name="import-region", audit_subject=("imported",), openapi="importRegion")
+REMOVE_REGION = _admin_change(name="remove-region", audit_subject=("removed",), openapi="removeImport")
+LIST_FAILOVER = service_read(name="list-failover", openapi="listFailover")
+SET_FAILOVER = service_change(name="set-failover", audit_subject=("service_id",), openapi="setFailover")
 
 # Definitions in files
 
-APPLY = Operation(
-    name="apply",
-    permission="operate",
-    read_limit="applied",
-    alternative="write-keys",
-    per_service=True,
-    writes=True,
-    rate_limit="manage",
-    audit_subject=("set",),
-)
-LIST_DEFINITIONS = Operation(name="list-definitions", permission="read", read_limit="applied")
+APPLY = service_change(name="apply", alternative="write-keys", audit_subject=("set",))
+LIST_DEFINITIONS = service_read(name="list-definitions")
 
 # Administration
 
 LIST_TOKENS = Operation(name="tokens", permission="admin", openapi="listTokens")
-CREATE_TOKEN = Operation(
-    name="create-token", permission="admin", writes=True, audit_subject=("created",), openapi="createToken"
-)
-DELETE_TOKEN = Operation(
-    name="delete-token", permission="admin", writes=True, audit_subject=("deleted",), openapi="deleteToken"
-)
-UPDATE_TOKEN = Operation(
-    name="update-token", permission="admin", writes=True, audit_subject=("updated",), openapi="updateToken"
-)
-ROTATE_TOKEN = Operation(
-    name="rotate-token", permission="admin", writes=True, audit_subject=("rotated",), openapi="rotateToken"
-)
+CREATE_TOKEN = _admin_change(name="create-token", audit_subject=("created",), openapi="createToken")
+DELETE_TOKEN = _admin_change(name="delete-token", audit_subject=("deleted",), openapi="deleteToken")
+UPDATE_TOKEN = _admin_change(name="update-token", audit_subject=("updated",), openapi="updateToken")
+ROTATE_TOKEN = _admin_change(name="rotate-token", audit_subject=("rotated",), openapi="rotateToken")
 # Public, so that a caller without any permission can find out why it has none.
 WHOAMI = Operation(name="whoami", permission=None, openapi="whoAmI")
 LIST_ISSUERS = Operation(name="issuers", permission="admin", openapi="listIssuers")
-ADD_ISSUER = Operation(
-    name="add-issuer", permission="admin", writes=True, audit_subject=("issuer",), openapi="addIssuer"
-)
-REMOVE_ISSUER = Operation(
-    name="remove-issuer", permission="admin", writes=True, audit_subject=("issuer",), openapi="removeIssuer"
-)
-LIST_TEAMS = Operation(name="list-teams", permission="read", read_limit="applied", openapi="listTeams")
-SET_TEAM = Operation(name="set-team", permission="admin", writes=True, audit_subject=("team",), openapi="setTeam")
-DELETE_TEAM = Operation(
-    name="delete-team", permission="admin", writes=True, audit_subject=("team",), openapi="deleteTeam"
-)
-CHANGE_MEMBERS = Operation(
-    name="change-members", permission="admin", writes=True, audit_subject=("member",), openapi="changeMembers"
-)
+ADD_ISSUER = _admin_change(name="add-issuer", audit_subject=("issuer",), openapi="addIssuer")
+REMOVE_ISSUER = _admin_change(name="remove-issuer", audit_subject=("issuer",), openapi="removeIssuer")
+LIST_TEAMS = service_read(name="list-teams", openapi="listTeams")
+SET_TEAM = _admin_change(name="set-team", audit_subject=("team",), openapi="setTeam")
+DELETE_TEAM = _admin_change(name="delete-team", audit_subject=("team",), openapi="deleteTeam")
+CHANGE_MEMBERS = _admin_change(name="change-members", audit_subject=("member",), openapi="changeMembers")
 BACK_UP = Operation(name="snapshot", permission="admin")
-RELOAD = Operation(name="reload", permission="admin", writes=True, audit_subject=("changed",))
+RELOAD = _admin_change(name="reload", audit_subject=("changed",))
 
 # Status
 
@@ -328,33 +188,26 @@ PROBE = Operation(name="probe", permission=None)
 GET_DOCUMENT = Operation(name="openapi", permission=None)
 CONSOLE = Operation(name="console", permission=None)
 GET_METRICS = Operation(name="metrics", permission="read")
-GET_SERVICE_METRICS = Operation(name="service-metrics", permission="read", read_limit="applied")
+GET_SERVICE_METRICS = service_read(name="service-metrics")
 # Public, because it serves as a probe.
 NODE_STATUS = Operation(name="status", permission=None)
 CLUSTER_STATUS = Operation(name="status", permission="read", read_limit="unaffected", rate_limit="get-cluster")
-LIST_LEASES = Operation(name="status", permission="read", read_limit="applied", rate_limit="get-leases")
-LIST_LEGACY_LEASES = Operation(name="status", permission="read", read_limit="applied", rate_limit="get-legacy-leases")
+LIST_LEASES = service_read(name="status", rate_limit="get-leases")
+LIST_LEGACY_LEASES = service_read(name="status", rate_limit="get-legacy-leases")
 GET_CONFIG = Operation(name="status", permission="read", rate_limit="get-config")
 GET_DEPLOYMENT = Operation(name="status", permission="read", read_limit="unaffected", rate_limit="get-deployment")
 COUNT_CONNECTIONS = Operation(name="status", permission="read")
 LIST_WATCHERS = Operation(name="status", permission="read", openapi="listListeners")
-LIST_READERS = Operation(name="status", permission="read", read_limit="applied", openapi="listReaders")
-GET_REPORT = Operation(name="status", permission="read", read_limit="applied", openapi="getReport")
+LIST_READERS = service_read(name="status", openapi="listReaders")
+GET_REPORT = service_read(name="status", openapi="getReport")
 DEBUG = Operation(name="status", permission="operate")
 
 # Clients and members of the Java and Rust servers
 
-JAVA_HEARTBEAT = Operation(
-    name="java-heartbeat",
-    permission="register",
-    read_limit="applied",
-    writes=True,
-    is_heartbeat=True,
-    rate_limit="heartbeat",
-)
-JAVA_CHANGES = Operation(name="java-changes", permission="read", read_limit="applied", waits=True)
+JAVA_HEARTBEAT = _heartbeat(name="java-heartbeat")
+JAVA_CHANGES = service_read(name="java-changes", waits=True)
 JAVA_ALL_CHANGES = Operation(name="java-all-changes", permission="read", waits=True)
-RUST_CHANGES = Operation(name="rust", permission="read", read_limit="applied", waits=True)
+RUST_CHANGES = service_read(name="rust", waits=True)
 REPLICATION_REGISTER = Operation(
     name="replication-register",
     permission="register",
@@ -398,79 +251,23 @@ def management_query(name: str, *, rate_limit: str | None = None) -> Operation:
 
 # Eureka
 
-EUREKA_REGISTER = Operation(
-    name="eureka-register",
-    permission="register",
-    read_limit="applied",
-    writes=True,
-    rate_limit="register",
-    audit_subject=INSTANCES,
-)
-EUREKA_RENEW = Operation(
-    name="eureka-renew",
-    permission="register",
-    read_limit="applied",
-    writes=True,
-    is_heartbeat=True,
-    rate_limit="heartbeat",
-)
-EUREKA_UNREGISTER = Operation(
-    name="eureka-unregister",
-    permission="register",
-    read_limit="applied",
-    writes=True,
-    rate_limit="unregister",
-    audit_subject=INSTANCES,
-)
-EUREKA_SET_STATUS = Operation(
-    name="eureka-status",
-    permission="register",
-    read_limit="applied",
-    writes=True,
-    rate_limit="register",
-    audit_subject=INSTANCES,
-)
-EUREKA_SET_METADATA = Operation(
-    name="eureka-metadata",
-    permission="register",
-    read_limit="applied",
-    writes=True,
-    rate_limit="register",
-    audit_subject=INSTANCES,
-)
-EUREKA_APPS = Operation(name="eureka-apps", permission="read", read_limit="applied")
-EUREKA_DELTA = Operation(name="eureka-delta", permission="read", read_limit="applied")
-EUREKA_APP = Operation(name="eureka-app", permission="read", read_limit="applied")
-EUREKA_INSTANCE = Operation(name="eureka-instance", permission="read", read_limit="applied")
-EUREKA_VIP = Operation(name="eureka-vip", permission="read", read_limit="applied")
+EUREKA_REGISTER = _instance_write(name="eureka-register", rate_limit="register")
+EUREKA_RENEW = _heartbeat(name="eureka-renew")
+EUREKA_UNREGISTER = _instance_write(name="eureka-unregister", rate_limit="unregister")
+EUREKA_SET_STATUS = _instance_write(name="eureka-status", rate_limit="register")
+EUREKA_SET_METADATA = _instance_write(name="eureka-metadata", rate_limit="register")
+EUREKA_APPS = service_read(name="eureka-apps")
+EUREKA_DELTA = service_read(name="eureka-delta")
+EUREKA_APP = service_read(name="eureka-app")
+EUREKA_INSTANCE = service_read(name="eureka-instance")
+EUREKA_VIP = service_read(name="eureka-vip")
 
 # Consul
 
 _INSTANCES_OR_NODE = (*INSTANCES, "consul_node")
-CONSUL_REGISTER = Operation(
-    name="consul-register",
-    permission="register",
-    read_limit="applied",
-    writes=True,
-    rate_limit="register",
-    audit_subject=_INSTANCES_OR_NODE,
-)
-CONSUL_REPORT_CHECK = Operation(
-    name="consul-heartbeat",
-    permission="register",
-    read_limit="applied",
-    writes=True,
-    is_heartbeat=True,
-    rate_limit="heartbeat",
-)
-CONSUL_UNREGISTER = Operation(
-    name="consul-unregister",
-    permission="register",
-    read_limit="applied",
-    writes=True,
-    rate_limit="unregister",
-    audit_subject=_INSTANCES_OR_NODE,
-)
+CONSUL_REGISTER = _instance_write(name="consul-register", rate_limit="register", audit_subject=_INSTANCES_OR_NODE)
+CONSUL_REPORT_CHECK = _heartbeat(name="consul-heartbeat")
+CONSUL_UNREGISTER = _instance_write(name="consul-unregister", rate_limit="unregister", audit_subject=_INSTANCES_OR_NODE)
 CONSUL_MAINTENANCE = Operation(
     name="consul-operate",
     permission="operate",
@@ -481,31 +278,10 @@ CONSUL_MAINTENANCE = Operation(
     audit_subject=_INSTANCES_OR_NODE,
 )
 LIST_HOSTS = Operation(name="list-hosts", permission="read", openapi="listHosts")
-DECLARE_HOST = Operation(
-    name="declare-host",
-    permission="operate",
-    writes=True,
-    rate_limit="manage",
-    audit_subject=("consul_node",),
-    openapi="declareHost",
-)
-UNDECLARE_HOST = Operation(
-    name="undeclare-host",
-    permission="operate",
-    writes=True,
-    rate_limit="manage",
-    audit_subject=("consul_node",),
-    openapi="undeclareHost",
-)
-END_HOST_MAINTENANCE = Operation(
-    name="end-host-maintenance",
-    permission="operate",
-    writes=True,
-    rate_limit="manage",
-    audit_subject=("consul_node",),
-    openapi="endHostMaintenance",
-)
-CONSUL_READ = Operation(name="consul", permission="read", read_limit="applied", waits=True)
+DECLARE_HOST = _host_change(name="declare-host", openapi="declareHost")
+UNDECLARE_HOST = _host_change(name="undeclare-host", openapi="undeclareHost")
+END_HOST_MAINTENANCE = _host_change(name="end-host-maintenance", openapi="endHostMaintenance")
+CONSUL_READ = service_read(name="consul", waits=True)
 # The leader, the members' addresses and the names of the datacenters. Consul needs no token for them, so its clients
 # send none.
 CONSUL_STATUS = Operation(name="consul", permission=None, read_limit="unaffected")
