@@ -6,7 +6,7 @@ A rule stores one weight for each group in each zone. The rule named ``canary`` 
 that sum applies to the group's instances wherever they run. So a canary keeps its share when it gains or loses a zone.
 In any other rule, each zone of a group has its own weight.
 
-Within a group, instances divide its share by their own weights. The share of a group without available instances goes
+Within a group, instances divide its share by their own weights. The share of a group without serving instances goes
 to the other groups.
 """
 
@@ -74,9 +74,9 @@ def group_path(instance: Instance) -> str:
 
 
 class TrafficSplit:
-    """Divides the requests of a service among its available instances, by a route rule and their own weights.
+    """Divides the requests of a service among its serving instances, by a route rule and their own weights.
 
-    First ``add`` every available instance, then ask for each ``share``. A caller can do both in batches. The shares add
+    First ``add`` every serving instance, then ask for each ``share``. A caller can do both in batches. The shares add
     up to 1, and an instance with a share of 0 must get no requests.
     """
 
@@ -144,13 +144,13 @@ class TrafficSplit:
         return None
 
     def add(self, instance: Instance, weight: int, *, is_failover: bool = False) -> Pools:
-        """Count an available instance with its own weight. Return its pools, which ``share`` takes."""
+        """Count a serving instance with its own weight. Return its pools, which ``share`` takes."""
         pools = self.pools_of(instance, is_failover=is_failover)
         self.add_to(pools, weight, 1)
         return pools
 
     def add_to(self, pools: Pools, weight: int, count: int) -> None:
-        """Count several available instances that have these pools and this own weight."""
+        """Count several serving instances that have these pools and this own weight."""
         for pool in pools:
             self._counts[pool] += count
             self._own_totals[pool] += weight * count
@@ -159,7 +159,7 @@ class TrafficSplit:
         self._unit_shares = None
 
     def pool_shares(self) -> dict[str, float]:
-        """Return the share of each pool that gets requests. Empty if the rule covers no available instance."""
+        """Return the share of each pool that gets requests. Empty if the rule covers no serving instance."""
         sizes = self._sizes()
         weights = {pool: weight for pool, weight in self.weights.items() if sizes[pool]}
         if not any(weights.values()):

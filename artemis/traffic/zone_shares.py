@@ -31,7 +31,7 @@ class ZoneShares:
         """By group: ids of the instances that count towards it although they registered with another group name."""
 
     def add(self, instance: Instance, *, is_failover: bool = False) -> list[GroupKey]:
-        """Count an available instance, and return its groups. The list is empty if the rule does not cover it."""
+        """Count a serving instance, and return its groups. The list is empty if the rule does not cover it."""
         weight, keys = own_weight(instance), []
         for pool in self._split.add(instance, weight, is_failover=is_failover):
             key = self._linked.get(pool)

@@ -512,10 +512,10 @@ async def _rule_warnings(
     wanted, effective = _by_name(rule, "share"), _by_name(rule, "effective_share")
     for name in wanted:
         if wanted[name] and not effective[name] and not quiet:
-            text = f"Group {shown(name)} has no available instance, so other groups get its {percent(wanted[name])}."
+            text = f"Group {shown(name)} has no serving instance, so other groups get its {percent(wanted[name])}."
             warnings.append(TrafficWarning("empty-group", text))
         elif effective[name] and not wanted[name]:
-            text = f"Group {shown(name)} gets requests despite its weight of 0: no other group has available instances."
+            text = f"Group {shown(name)} gets requests despite its weight of 0: no other group has serving instances."
             warnings.append(TrafficWarning("empty-group", text))
     split, unrouted = TrafficSplit(None if route is None else route.weighted), Counter[Target]()
     async for chunk in slices(instances, MEDIUM_BATCH_SIZE):

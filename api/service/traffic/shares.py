@@ -1,4 +1,4 @@
-"""How a route rule divides requests among its groups: by its weights, and given the instances that are available."""
+"""How a route rule divides requests among its groups: by its weights, and given the instances that serve."""
 
 from __future__ import annotations
 
