@@ -97,6 +97,11 @@ class CallContext(Struct):
     """Returns the details of the call for the audit log. Batch writes set it before they propose, so it is also
     available when they raise."""
 
+    @property
+    def actor(self) -> Actor | None:
+        """The author of the caller's changes. None without a token."""
+        return None if self.principal is None else self.principal.actor
+
     def actor_of(self, command: Command) -> Actor | None:
         """The actor to propose with ``command``. Renewals and the reports of checks have none."""
         steps = command.steps if isinstance(command, Transaction) else (command,)

@@ -100,8 +100,8 @@ class ServiceLayer:
         self.validator = validator = WriteValidator(node, settings, placement, self.authorizer)
         missed = MissedRenewals(node, resources)
         renewals = RenewalBatcher(node, now_ms)
-        self.registration = RegistrationService(node, settings, validator, self.consistency, missed, renewals)
-        self.checks = CheckService(node, validator, self.consistency, missed, now_ms)
+        self.registration = RegistrationService(node, settings, validator, missed, renewals)
+        self.checks = CheckService(node, validator, missed, now_ms)
         self.imports = ImportReads(node, self.clock)
         self.catalog = CatalogReads(node)
         self.router = Router(filters)
@@ -158,7 +158,6 @@ class ServiceLayer:
             self.authorizer,
             validator,
             self.registration,
-            self.checks,
             self.traffic,
             self.keys,
             self.sessions,

@@ -13,7 +13,7 @@ from msgspec import Meta, Struct
 
 from artemis.api.common.checks.specs import CheckRules, CheckSpec
 from artemis.api.common.endpoints import PORT_MAX
-from artemis.api.common.errors import PermissionDenied
+from artemis.api.common.errors import PermissionDenied, Rejected
 from artemis.api.common.foreign.eureka import EUREKA_FIELDS
 from artemis.api.common.foreign.java import JAVA_REGISTRY_METADATA, TTL_METADATA
 from artemis.api.common.integers import INT32_MAX, INT32_MIN, INT64_MAX
@@ -118,6 +118,10 @@ class ItemFailure(NamedTuple):
     def message(self) -> str:
         """``detail``, with the prefix that the Java server gives to the message about an invalid instance."""
         return f"Exception: {self.detail}" if self.reason == "invalid" else self.detail
+
+    def error(self) -> PermissionDenied | Rejected:
+        """The error for a write that fails as a whole with this item."""
+        return PermissionDenied(self.message) if self.reason == "forbidden" else Rejected(self.message)
 
 
 class WritePolicy(Struct, frozen=True, kw_only=True):

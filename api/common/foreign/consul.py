@@ -14,36 +14,30 @@ from artemis.common.text import url_host
 from artemis.consul.model import url_of
 from artemis.consul.registrations import (
     CHECK_PREFIX,
-    LEASED,
     STATUS_OF,
     CatalogNode,
     Check,
     Registration,
     Service,
     Status,
-    consul_id,
     decode,
 )
 from artemis.model import Instance
+from artemis.traffic.weights import WEIGHT_MAX
 
 __all__ = [
     "CHECK_PREFIX",
-    "LEASED",
     "STATUS_OF",
-    "WEIGHT_MAX",
     "CatalogNode",
     "Check",
     "CheckRequest",
     "Registration",
     "Service",
     "Status",
-    "consul_id",
     "decode",
     "instance_of",
     "url_host_of",
 ]
-
-WEIGHT_MAX = 10_000
 
 
 class CheckRequest(NamedTuple):

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from artemis.api.common.foreign.consul import LEASED
 from artemis.api.common.foreign.eureka import EUREKA_FIELDS
 from artemis.api.common.text import is_blank
 from artemis.catalog.worker_ids import WORKER_OF
+from artemis.consul.registrations import LEASED
 from artemis.model import Instance
 
 INTERNAL_METADATA = frozenset((EUREKA_FIELDS, LEASED, WORKER_OF))

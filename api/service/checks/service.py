@@ -11,8 +11,7 @@ from artemis.api.common.errors import NotFound, PermissionDenied
 from artemis.api.common.text import shown
 from artemis.api.service.checks.ranking import active_probers
 from artemis.api.service.checks.results import ProbeResult
-from artemis.api.service.context import CallContext
-from artemis.api.service.discovery.consistency import ReadConsistency, ReadOptions
+from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.pacing import max_delay_s
 from artemis.api.service.registration.batching import Batcher
 from artemis.api.service.registration.missed import MissedRenewals
@@ -53,13 +52,11 @@ class CheckService:
         self,
         node: ReplicatedRegistry,
         validator: WriteValidator,
-        consistency: ReadConsistency,
         missed: MissedRenewals,
         now_ms: Callable[[], int],
     ) -> None:
         self._node = node
         self._validator = validator
-        self._consistency = consistency
         self._missed = missed
         self._reports = Batcher[TtlResult, Reported](
             node, now_ms, lambda results, _: ReportTtl(results), Reported, TTL_BATCH_MAX
@@ -74,7 +71,8 @@ class CheckService:
 
         Like heartbeats, reports are batched into shared commands and have no request id.
         """
-        self._authorize(call, key)
+        if denial := self._validator.denial(call.principal, key.service_id, None):
+            raise PermissionDenied(denial)
         if len(note.encode(errors="replace")) > NOTE_BYTES_MAX:
             raise InvalidInput("note", f"must not exceed {NOTE_BYTES_MAX} bytes")
         # Record a report that cannot be committed as a missed renewal, unless it is "failing": that would not have kept
@@ -86,7 +84,7 @@ class CheckService:
     async def _commit_report(self, call: CallContext, key: InstanceKey, name: str | None, result: TtlResult) -> int:
         if (record := self._node.registry.find(key)) is None or not _has_ttl_check(record, name):
             # Confirm that the check exists before batching: an unknown name could be oversized and fail the batch.
-            await self._consistency.wait(ReadOptions("linearizable", 0, None, call.deadline))
+            await read_barrier(self._node, call.deadline)
             if (record := self._node.registry.find(key)) is None or not _has_ttl_check(record, name):
                 raise self._no_ttl_check(key, name)
         if len(key.region_id) + len(key.service_id) + len(key.instance_id) > SHARED_KEY_CHARACTERS_MAX:
@@ -116,10 +114,6 @@ class CheckService:
             return not_registered(key.service_id, key.instance_id)
         named = "" if name is None else f" {shown(name)}"
         return NotFound(f"{key.service_id}/{key.instance_id}: has no TTL check{named}")
-
-    def _authorize(self, call: CallContext, key: InstanceKey) -> None:
-        if denial := self._validator.denial(call.principal, key.service_id, None):
-            raise PermissionDenied(denial)
 
     # Probing. The caller has waited for the consistency that it needs.
 

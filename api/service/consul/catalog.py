@@ -126,9 +126,8 @@ class CatalogService:
         after = reduce(edited, draft.node_steps(step), entry)
         is_changed = after != entry and not (after.is_empty and entry.is_empty)
         # Write even an unchanged description along with a service: a concurrent write may change it before the commit.
-        is_declared = (
-            entry.name in self._node.registry.consul_nodes.hosts.address_by_name
-        )  # then ``as_declared`` guards it
+        # That of a declared host is guarded by ``as_declared`` instead.
+        is_declared = entry.name in self._node.registry.consul_nodes.hosts.address_by_name
         if is_changed or (describes and content.service is not None and not scope and not is_declared):
             self._hosts.drop_mirrors(draft, name, [*step.dropped, *(check.id for check in checks)])
             draft.edit_node(step)

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from msgspec.structs import asdict, replace
 
-from artemis.api.common.errors import PermissionDenied, PreconditionFailed, Rejected, StateConflict
+from artemis.api.common.errors import PermissionDenied, PreconditionFailed, StateConflict
 from artemis.api.common.foreign.consul import CheckRequest, instance_of
 from artemis.api.common.text import shown
 from artemis.api.config.settings import HttpSettings
@@ -240,10 +240,14 @@ class Draft(Reading):
         """Unregister an instance that has been read. Its maintenance mode ends with it; other pull-outs do not."""
         key = record.key
         self._note(key)
-        _raise_failure(self._services.validator.check(InstanceRef(**asdict(key)), POLICY, self.call.principal))
+        if failure := self._removal_failure(key):
+            raise failure.error()
         self.steps.append(Unregister((key,)))
         for operation in (SERVICE_MAINTENANCE, NODE_MAINTENANCE):
             self.set_pull_out(key, operation, None)
+
+    def _removal_failure(self, key: InstanceKey) -> ItemFailure | None:
+        return self._services.validator.check(InstanceRef(**asdict(key)), POLICY, self.call.principal)
 
     def losses(self, service_id: str, host: str | None) -> list[ServiceLoss]:
         """The lost instances with this Consul id that the caller may unregister. ``host`` None: on any host.
@@ -254,7 +258,7 @@ class Draft(Reading):
             loss
             for loss in self._node.registry.losses.with_consul_id(service_id)
             if (host is None or canonical_address(host) in map(canonical_address, loss.hosts))
-            and self._services.validator.check(InstanceRef(**asdict(loss.key)), POLICY, self.call.principal) is None
+            and self._removal_failure(loss.key) is None
         ]
 
     def dismiss_losses(self, service_id: str, node: str) -> None:
@@ -345,11 +349,12 @@ class Draft(Reading):
         validator = self._services.validator
         principal = self.call.principal
         spec = InstanceSpec(**asdict(instance), permanent=True)
-        _raise_failure(validator.check(spec, POLICY, principal))
+        if failure := validator.check(spec, POLICY, principal):
+            raise failure.error()
         extras = Extras(checks=definitions, foreign=registration.encode(), keep_listed=False)
         item = validator.checked_registration(spec, POLICY, principal, extras)
         if isinstance(item, ItemFailure):
-            raise _error_of(item)
+            raise item.error()
         return item
 
     def _plan_checks(
@@ -473,12 +478,3 @@ def _plan_check(
             return PlannedCheck(stored, status, is_new=False)
     initial = "starting" if status == "critical" else "passing"
     return PlannedCheck(replace(definition, initial=initial), status, is_new=True)
-
-
-def _error_of(failure: ItemFailure) -> PermissionDenied | Rejected:
-    return PermissionDenied(failure.message) if failure.reason == "forbidden" else Rejected(failure.message)
-
-
-def _raise_failure(failure: ItemFailure | None) -> None:
-    if failure is not None:
-        raise _error_of(failure)

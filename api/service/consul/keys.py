@@ -67,8 +67,7 @@ class ConsulKeys:
         denial = authorizer.prefix_denial(principal, "read-keys", topic.name)
         if denial and topic.kind == "key":
             raise PermissionDenied(f"Permission denied: {denial}")
-        granted = authorizer.visible_prefixes(principal, "read-keys")
-        if not granted:
+        if not authorizer.visible_prefixes(principal, "read-keys"):
             return KeyView((), EMPTY_INDEX, None, denial)
         latest = max(keys.changes.newest, EMPTY_INDEX)
         if topic.kind == "key":
@@ -78,7 +77,7 @@ class ConsulKeys:
             return KeyView((), latest, ANY_KEY, denial)
         entries: list[KeyEntry] = []
         index = 0
-        prefixes = tuple(_outermost([each for each in granted if topic.covers(each)])) if denial else (topic.name,)
+        prefixes = tuple(authorizer.visible_below(principal, "read-keys", topic.name)) if denial else (topic.name,)
         for prefix in prefixes:
             listing = self._listing(prefix)
             entries += listing.entries
@@ -158,12 +157,3 @@ def _operation_of(verb: KeyVerb) -> KeyOperation | None:
     if verb.deletes:
         return DeletePrefix(verb.key) if verb.verb == "delete-tree" else DeleteKey(verb.key)
     return None
-
-
-def _outermost(prefixes: Sequence[str]) -> list[str]:
-    """The prefixes in order, without those that another one covers."""
-    kept: list[str] = []
-    for prefix in sorted(prefixes):
-        if not kept or not prefix.startswith(kept[-1]):
-            kept.append(prefix)
-    return kept

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from artemis.api.service.access.auth import Authorizer
-from artemis.api.service.checks.service import CheckService
 from artemis.api.service.clock import WallClock
 from artemis.api.service.coordination.sessions import SessionService
 from artemis.api.service.keys.service import KeyService
@@ -20,7 +19,6 @@ class SharedServices(NamedTuple):
     authorizer: Authorizer
     validator: WriteValidator
     registration: RegistrationService
-    checks: CheckService
     traffic: TrafficService
     keys: KeyService
     sessions: SessionService

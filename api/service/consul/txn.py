@@ -100,11 +100,9 @@ class ConsulTransactions:
         key_verbs = [each for each in verbs if isinstance(each, KeyVerb)]
         call.describe = lambda: verb_audit_fields(key_verbs)
         await self._keys.authorize(call, key_verbs)
-        if len(key_verbs) < len(verbs) and (
-            denial := self._services.authorizer.permission_denial(call.principal, "read", "use the catalog", None)
-        ):
-            raise PermissionDenied(denial)
         if len(key_verbs) < len(verbs):
+            if denial := self._services.authorizer.permission_denial(call.principal, "read", "use the catalog", None):
+                raise PermissionDenied(denial)
             self._services.authorizer.require_all_reads(call.principal, "use the catalog in a transaction")
         findings = _Findings()
         if not writes(verbs):

@@ -26,7 +26,7 @@ from artemis.api.common.foreign.eureka import (
 )
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.clock import WallClock
-from artemis.api.service.context import CallContext
+from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.registration.service import RegistrationService, WriteResult, not_registered
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.traffic.service import TrafficService
@@ -231,11 +231,11 @@ class EurekaService:
                 steps.append(self._pull_out(call, key, begin=False))
             return steps
 
-        # Set the audit subject now, because a failure of ``catch_up`` is audited too.
+        # Set the audit subject now, because a failure of the read barrier is audited too.
         self._name_subject(call, subject)
         # Catch up first: a pull-out does not change the instance's revision, so the write's precondition would not
         # detect a stale read of it.
-        await self._traffic.catch_up(call)
+        await read_barrier(self._node, call.deadline)
         return await self._write(call, subject, request, plan)
 
     async def _write(
@@ -398,10 +398,10 @@ def _is_renewable(record: Record, last_dirty_timestamp: int | None) -> bool:
     return record.source == "own" and not _is_outdated(record, last_dirty_timestamp)
 
 
-def _is_outdated(record: Record | None, last_dirty_timestamp: int | None) -> bool:
+def _is_outdated(record: Record, last_dirty_timestamp: int | None) -> bool:
     """Whether the client must register again: the stored status is ``UNKNOWN``, or the client's data is newer."""
-    fields = None if record is None else stored_fields(record)
-    if record is None or fields is None:
+    fields = stored_fields(record)
+    if fields is None:
         return False
     if status_of(record.instance) == "UNKNOWN" and foreign_fields(record) is not None:
         return True

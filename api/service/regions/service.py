@@ -16,7 +16,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from artemis.access.actor import Actor
 from artemis.access.tokens import DeleteToken, PutToken, Token, put_token
 from artemis.api.common.errors import NotFound, StateConflict
 from artemis.api.common.text import shown
@@ -33,9 +32,11 @@ from artemis.api.service.slicing import LIGHT_BATCH_SIZE, Slicer
 from artemis.api.service.writes.commit import Outdated, commit, existed, optimistic, update
 from artemis.api.service.writes.retries import earlier_result, idempotency_key
 from artemis.api.service.writes.token_creation import create_token, unchanged
+from artemis.deduplication import RequestId
 from artemis.errors import ArtemisError, InvalidInput
 from artemis.model import canonical
 from artemis.outcomes import Transacted
+from artemis.part import Command
 from artemis.regions.commands import (
     IMPORT_INSTANCES_DEFAULT,
     DeleteImport,
@@ -116,11 +117,11 @@ class RegionService:
         """
         name, services = self._other_name("name", name), _canonical_prefixes(prefixes)
         call.describe = lambda: {"exported_to": name, "services": services or None}
-        await self._catch_up(call)
+        await read_barrier(self._node, call.deadline)
         reachable = _checked_urls(urls or member_urls(self._node))
         secret = new_secret()
         token = Token(EXPORT_PREFIX + name, digest_of(secret.encode()), "export", services).extended()
-        token = replace(token, created_by=_actor_of(call), created_at_ms=self._clock.now_ms())
+        token = replace(token, created_by=call.actor, created_at_ms=self._clock.now_ms())
 
         def check(_former: Token | None) -> None:
             if self._export_token(name) is not None and not force:
@@ -136,7 +137,7 @@ class RegionService:
         """Change what region ``name`` may read, and keep its secret. Returns the former prefixes; None for a retry."""
         name, services = self._other_name("name", name), _canonical_prefixes(prefixes)
         call.describe = lambda: {"exported_to": name, "services": services or None, "update": True}
-        await self._catch_up(call)
+        await read_barrier(self._node, call.deadline)
         key = idempotency_key(call.request_id, ("update-export", name, services))
 
         async def attempt() -> tuple[str, ...] | None:
@@ -145,9 +146,8 @@ class RegionService:
             former = self._export_token(name)
             if former is None:
                 raise NotFound(f"there is no export to {name} that could be updated")
-            # Without the condition, this could bring back a secret that was revoked in the meantime.
-            step = self._put(replace(former, services=services), updated_by=_actor_of(call))
-            await commit(self._node, call, optimistic([step], [unchanged(former.id, former)]), Transacted, key)
+            step = self._put(replace(former, services=services), updated_by=call.actor)
+            await self._change_token(call, former, step, key)
             return former.services
 
         return await update(self._node, call, attempt)
@@ -183,7 +183,7 @@ class RegionService:
         name = self._other_name("name", name)
         call.describe = lambda: {"exported_to": name, "rotate": True}
         reachable = _checked_urls(urls) if urls else ()
-        await self._catch_up(call)
+        await read_barrier(self._node, call.deadline)
         secret = new_secret()
 
         async def attempt() -> tuple[str, ...]:
@@ -191,8 +191,8 @@ class RegionService:
             if former is None:
                 raise NotFound(f"there is no export to {name} whose secret could be rotated")
             digests = former.digests[0] + digest_of(secret.encode())
-            step = self._put(replace(former, digest=digests), rotated_by=_actor_of(call))
-            await commit(self._node, call, optimistic([step], [unchanged(former.id, former)]), Transacted)
+            step = self._put(replace(former, digest=digests), rotated_by=call.actor)
+            await self._change_token(call, former, step)
             return former.services
 
         prefixes = await update(self._node, call, attempt)
@@ -206,12 +206,12 @@ class RegionService:
         call = CallContext(Deadline(FINISH_ROTATION_MS, extension_ms_max=JOB_EXTENSION_MS_MAX))
         step = self._put(replace(token, digest=presented.digest))
         with suppress(Outdated, ArtemisError):  # the importer's next request tries again
-            await commit(self._node, call, optimistic([step], [unchanged(token.id, token)]), Transacted)
+            await self._change_token(call, token, step)
 
     async def unexport(self, call: CallContext, name: str) -> bool:
         """Delete the export to region ``name``. Returns whether there was one."""
         call.describe = lambda: {"unexported": name}
-        await self._catch_up(call)
+        await read_barrier(self._node, call.deadline)
         key = idempotency_key(call.request_id, ("unexport", name))
 
         async def attempt() -> bool:
@@ -219,13 +219,7 @@ class RegionService:
                 return True
             token = self.exports().get(canonical(name)) or self.exports().get(name)
             if token is not None:
-                await commit(
-                    self._node,
-                    call,
-                    optimistic([DeleteToken(token.id)], [unchanged(token.id, token)]),
-                    Transacted,
-                    key,
-                )
+                await self._change_token(call, token, DeleteToken(token.id), key)
             return token is not None
 
         return await update(self._node, call, attempt)
@@ -241,7 +235,7 @@ class RegionService:
         call.describe = lambda: {"imported": name, "urls": urls, "instances_max": instances_max}
         _check_secret(offered.secret)
         endpoint = Endpoint(name, urls, None if offered.ca is None else _checked_ca(offered.ca), offered.secret)
-        await self._catch_up(call)
+        await read_barrier(self._node, call.deadline)
         await verify(endpoint, int(call.deadline.remaining_ms(self._node) * VERIFY_SHARE))
         if name not in self._node.registry.imports.by_name and (holder := await self._holder_of_suffix(name)):
             raise StateConflict(f"the id of {holder} ends in @{name}, which the import would reserve; rename it first")
@@ -264,7 +258,7 @@ class RegionService:
         name = self._other_name("region", region)
         call.describe = lambda: {"imported": name, "rotate": True}
         _check_secret(secret)
-        await self._catch_up(call)
+        await read_barrier(self._node, call.deadline)
         key = idempotency_key(call.request_id, ("import-secret", name, secret))
 
         async def attempt() -> None:
@@ -285,7 +279,7 @@ class RegionService:
     async def remove(self, call: CallContext, name: str) -> bool:
         """End an import and remove its instances. Returns whether there was one."""
         call.describe = lambda: {"removed": name}
-        await self._catch_up(call)
+        await read_barrier(self._node, call.deadline)
         region = canonical(name)
         key = idempotency_key(call.request_id, ("remove-import", region))
         if earlier_result(self._node, key) is not None:
@@ -330,6 +324,10 @@ class RegionService:
             await slicer.spend()
         return None
 
+    async def _change_token(self, call: CallContext, read: Token, step: Command, key: RequestId | None = None) -> None:
+        """Commit ``step`` if the token is still as it was read. Otherwise it could bring back a revoked secret."""
+        await commit(self._node, call, optimistic([step], [unchanged(read.id, read)]), Transacted, key)
+
     def _put(self, token: Token, **attribution: object) -> PutToken:
         """The command that stores an export token. ``attribution`` says who changed it."""
         return put_token(replace(token.extended(), **attribution).simplified())
@@ -339,13 +337,6 @@ class RegionService:
         if token is not None and token.right != "export":
             raise StateConflict(f"the token {token.id} exists and is not an export; delete it first")
         return token
-
-    async def _catch_up(self, call: CallContext) -> None:
-        await read_barrier(self._node, call.deadline)
-
-
-def _actor_of(call: CallContext) -> Actor | None:
-    return None if call.principal is None else call.principal.actor
 
 
 def _check_secret(secret: str) -> None:

@@ -15,10 +15,10 @@ from unicodedata import is_normalized
 import msgspec
 
 from artemis.api.common.endpoints import PORT_MAX, parse_host
-from artemis.api.common.foreign.consul import LEASED
 from artemis.api.common.foreign.eureka import EUREKA_FIELDS
 from artemis.api.common.text import shown, whole_number
 from artemis.api.service.validation import InstanceSpec
+from artemis.consul.registrations import LEASED
 from artemis.model import ForeignRegistration, Instance, Record
 from artemis.traffic.routes import WEIGHT_MAX
 

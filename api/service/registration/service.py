@@ -17,11 +17,10 @@ from msgspec import Struct
 from msgspec.structs import asdict, astuple
 
 from artemis.api.common.checks.specs import CHECK_METADATA
-from artemis.api.common.errors import NotFound, PermissionDenied, Rejected
+from artemis.api.common.errors import NotFound, PermissionDenied
 from artemis.api.common.foreign.eureka import EUREKA_FIELDS
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.context import CallContext
-from artemis.api.service.discovery.consistency import ReadConsistency
 from artemis.api.service.registration.input_warnings import WarningReason, remember_ignored
 from artemis.api.service.registration.missed import MissedRenewals
 from artemis.api.service.registration.renewals import RenewalBatcher, RenewedLeases
@@ -77,14 +76,12 @@ class RegistrationService:
         node: ReplicatedRegistry,
         settings: HttpSettings,
         validator: WriteValidator,
-        consistency: ReadConsistency,
         missed: MissedRenewals,
         renewals: RenewalBatcher,
     ) -> None:
         self._node = node
         self._settings = settings
         self._validator = validator
-        self._consistency = consistency
         self.region_id = settings.region_id
         """The region of instances whose client names none."""
         self.warnings = Counter[WarningReason]()
@@ -231,7 +228,7 @@ class RegistrationService:
             spec, policy, call.principal, Extras(foreign=foreign)
         )
         if isinstance(checked, ItemFailure):
-            raise PermissionDenied(checked.message) if checked.reason == "forbidden" else Rejected(checked.message)
+            raise checked.error()
         return self.command((checked,), ())
 
     def update_step(

@@ -191,11 +191,7 @@ class TrafficService:
         if intent.dry_run and intent.read is not None:
             await self._consistency.wait(intent.read)
         else:
-            await self.catch_up(call)
-
-    async def catch_up(self, call: CallContext) -> None:
-        """Wait until this node has applied every acknowledged write."""
-        await read_barrier(self._node, call.deadline)
+            await read_barrier(self._node, call.deadline)
 
     def is_retry(self, call: CallContext, intent: Intent) -> bool:
         """Whether an earlier attempt of this request has been applied."""
@@ -227,7 +223,7 @@ class TrafficService:
         routes of their services have not changed since ``plan`` ran.
         """
         if reads_rows:
-            await self.catch_up(call)
+            await read_barrier(self._node, call.deadline)
 
         async def attempt() -> int:
             async with self._editing_lock(call):

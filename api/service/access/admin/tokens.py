@@ -7,7 +7,6 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from artemis.access.actor import Actor
 from artemis.access.tokens import DeleteToken, ExtendedToken, FormerSecret, PutExtendedToken, Token, TokenEquals
 from artemis.api.common.access.refusals import name_in_use, require_claims_kept, require_no_other_case, with_claims_set
 from artemis.api.common.access.validation import PREFIX_FIELDS, validate_token
@@ -101,7 +100,7 @@ class TokenService:
             self._require_issuer(token)
 
         await read_barrier(self._node, call.deadline)
-        token = replace(token, created_by=_actor_of(call), created_at_ms=self._clock.now_ms())
+        token = replace(token, created_by=call.actor, created_at_ms=self._clock.now_ms())
         request = ("create-token", token_id, dict(fields), certificate)
         return IssuedToken(secret, (await create_token(self._node, call, token, request, check)).existed)
 
@@ -123,7 +122,7 @@ class TokenService:
                 require_claims_kept(token_id, token.claims, changed.claims)
             if "issuer" in fields:
                 self._require_issuer(changed)
-            return replace(changed, updated_by=_actor_of(call))
+            return replace(changed, updated_by=call.actor)
 
         key = idempotency_key(call.request_id, ("update-token", token_id, dict(fields)))
         return await self._change(call, token_id, change, key)
@@ -161,7 +160,7 @@ class TokenService:
             if days is not None:
                 token = replace(token, ends_at_ms=now_ms + days * DAY_MS)
             return replace(
-                token, digest=digest_of(secret.encode()), former_secrets=tuple(former), rotated_by=_actor_of(call)
+                token, digest=digest_of(secret.encode()), former_secrets=tuple(former), rotated_by=call.actor
             )
 
         return secret, (await self._change(call, token_id, change)).after
@@ -221,10 +220,6 @@ class TokenService:
     def _require_issuer(self, token: ExtendedToken) -> None:
         if token.issuer is not None and token.issuer not in self._node.registry.issuers.by_name:
             raise NotFound(f"there is no issuer {token.issuer}; see artemis issuer list")
-
-
-def _actor_of(call: CallContext) -> Actor | None:
-    return None if call.principal is None else call.principal.actor
 
 
 def _granted(token: ExtendedToken) -> dict[str, object]:
