@@ -41,8 +41,8 @@ def endpoint_of(instance: Instance) -> tuple[str, bool, int, Scheme] | None:
     port = instance.port
     if port <= 0:
         port = int(url_port) if url_port else DEFAULT_PORTS.get(canonical(scheme), 0)
-    spoken = _SCHEMES.get(canonical(scheme)) or _SCHEMES.get(canonical(instance.protocol), "http")
-    return *host, port if port <= PORT_MAX else 0, spoken
+    http_scheme = _SCHEMES.get(canonical(scheme)) or _SCHEMES.get(canonical(instance.protocol), "http")
+    return *host, port if port <= PORT_MAX else 0, http_scheme
 
 
 def with_final_dot(host: str, instance: Instance) -> str:

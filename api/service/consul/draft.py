@@ -82,7 +82,7 @@ class Draft(Reading):
         self.call = replace(write.call, describe=dict)
         self.steps: list[Command] = []
         self.is_renewal = False
-        self._placed: set[InstanceKey] = set()
+        self._new_keys: set[InstanceKey] = set()
         self._instances: dict[str, None] = {}
         self._node_name: str | None = None
         self._removed_nodes: dict[str, int] = {}
@@ -189,8 +189,8 @@ class Draft(Reading):
             instance = instance_of(registration, stored.instance_id, stored.region_id)
             same_target = not former.is_leased and address_fields(stored) == address_fields(instance)
         else:
-            key, instance = self._place(registration, registration.service.id, name)
-            self._placed.add(key)
+            key, instance = self._choose_key(registration, registration.service.id, name)
+            self._new_keys.add(key)
             same_target = False
             self._services.validator.require_writable(key.service_id, key.instance_id)
             # If a failing check removed an earlier instance with this key, its pull-outs remain. Reset them.
@@ -292,7 +292,7 @@ class Draft(Reading):
         stored_checks = [replace(each, initial="passing") for each in registry.checks.definitions_of(stored)]
         return checks == stored_checks and item.instance == registry.primaries.as_registered(stored)
 
-    def _place(self, registration: Registration, plain: str, name: str) -> tuple[InstanceKey, Instance]:
+    def _choose_key(self, registration: Registration, plain: str, name: str) -> tuple[InstanceKey, Instance]:
         """Choose the key of a new service, and return it with the instance.
 
         The instance id is the Consul id. If another node uses that for the same service, it is ``ID@NODE``.
@@ -314,7 +314,7 @@ class Draft(Reading):
             key, holder = locate(name, instance_id)
             instance = instance_of(registration, instance_id, self._settings.region_id)
             # Skip a key that this transaction has already given to a service on another node.
-            if key in self._placed:
+            if key in self._new_keys:
                 continue
             if holder is None:
                 self.record(key)
@@ -336,7 +336,7 @@ class Draft(Reading):
         address = service.address or node.address
         for instance_id in (service.id, *(f"{service.id}@{host}" for host in (address, node.address, node.name))):
             key, holder = self._services.registration.locate(service.name, instance_id)
-            entry = None if holder is None or holder.permanent or key in self._placed else self.entry(holder)
+            entry = None if holder is None or holder.permanent or key in self._new_keys else self.entry(holder)
             if entry is None or not entry.is_copy:
                 continue
             if entry.record.instance.ip == address or entry.registration.node.name == node.name:

@@ -1,6 +1,6 @@
 """Acquires, releases, revokes and lists locks.
 
-A *claim* is a session's hold on a lock, or its place in the queue. A *tenure* is one period of holding a lock,
+A *claim* is a session's hold on a lock, or its position in the queue. A *tenure* is one period of holding a lock,
 identified by a fencing token. It may be tied to an instance, as in the lock that elects the primary of a service.
 """
 
@@ -104,7 +104,7 @@ class LockService:
         return ClaimInfo.of(claim, registry.sessions.by_id[claim.session_id].name, position)
 
     async def release(self, call: CallContext, command: Release) -> bool:
-        """Give up a lock or a place in its queue. Returns whether the session had either."""
+        """Give up a lock or a position in its queue. Returns whether the session had either."""
         return await self._change_claim(call, command)
 
     async def detach(self, call: CallContext, command: Detach) -> bool:

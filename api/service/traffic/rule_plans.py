@@ -29,8 +29,6 @@ from artemis.traffic.zone_shares import round_weights
 
 Weights = dict[GroupKey, int]
 """The weight of each group, by its canonical key."""
-Place = tuple[str, str]
-"""A canonical region and zone."""
 
 
 class GroupWeight(Struct, frozen=True, forbid_unknown_fields=True):
@@ -212,8 +210,8 @@ class Planner:
         keys = list(filter(in_zone, self.groups_named(name)))
         if not any(self.registered[key] for key in keys):
             # The group's instances have not started yet. Expect them wherever the service runs.
-            places = {(key.region_id, key.zone_id): None for key in (*keys, *self.registered) if in_zone(key)}
-            keys = [GroupKey(self._service_id, *place, canonical(name)) for place in places or [self._place(zone_id)]]
+            zones = {(key.region_id, key.zone_id): None for key in (*keys, *self.registered) if in_zone(key)}
+            keys = [GroupKey(self._service_id, *zone, canonical(name)) for zone in zones or [self._new_zone(zone_id)]]
         keys = [key for key in keys if not skips(key)]
         # A zone that is empty or drained keeps a weight, so that it gets requests again when it returns.
         sizes = {key: self._available[key] or self.registered[key] or 1 for key in keys}
@@ -223,7 +221,8 @@ class Planner:
             total = sum(self._available[key] for key in keys) or sum(self.registered[key] for key in keys) or len(keys)
         return {key: weight * size / total for key, size in sizes.items()}
 
-    def _place(self, zone_id: str | None) -> Place:
+    def _new_zone(self, zone_id: str | None) -> tuple[str, str]:
+        """The canonical region and id of a zone in which the service has no instances."""
         return next((key.region_id for key in self.registered), self._region_id), canonical(zone_id)
 
 
