@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from typing import Annotated
 
 from msgspec import Meta, Struct
@@ -11,13 +10,11 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.options import READ_PARAMETERS, call_context, read_number, read_parameters
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.common.bodies import Fields, parse_body, report, to_fields
-from artemis.api.protocols.common.responses import http_error, respond
+from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects import DataMap
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.consul.declarations import DeclaredHost
-from artemis.api.service.context import CallContext
 from artemis.api.service.reports.inventory import ROWS_MAX
-from artemis.errors import ArtemisError
 
 
 class HostName(Struct, frozen=True, forbid_unknown_fields=True):
@@ -48,13 +45,10 @@ async def list_hosts(deps: Dependencies, request: DialectRequest) -> ApiResponse
 
 
 async def declare(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """Declare that a node is the host with its address. Raises ``HTTPException``."""
+    """Declare that a node is the host with its address."""
     body = await parse_body(request, deps.settings, NewHost)
     call, declarations = call_context(request, deps.options.write(request)), deps.layer.consul.declarations
-    try:
-        former_address = await declarations.declare(call, body.name, body.address, body.metadata)
-    except ArtemisError as exc:
-        raise http_error(exc) from exc
+    former_address = await declarations.declare(call, body.name, body.address, body.metadata)
     host = declarations.get(body.name)
     fields: Fields = {} if host is None else {"host": _fields(host)}
     if former_address is not None:
@@ -63,21 +57,14 @@ async def declare(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 
 
 async def undeclare(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """End a declaration. Raises ``HTTPException``."""
-    return await _write(deps, request, deps.layer.consul.declarations.undeclare)
+    """End a declaration."""
+    body = await parse_body(request, deps.settings, HostName)
+    await deps.layer.consul.declarations.undeclare(call_context(request, deps.options.write(request)), body.name)
+    return respond(deps.node, request, {})
 
 
 async def end_maintenance(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """End the maintenance mode of a host. Raises ``HTTPException``."""
-    return await _write(deps, request, deps.layer.consul.declarations.end_maintenance)
-
-
-async def _write(
-    deps: Dependencies, request: DialectRequest, write: Callable[[CallContext, str], Awaitable[None]]
-) -> ApiResponse:
+    """End the maintenance mode of a host."""
     body = await parse_body(request, deps.settings, HostName)
-    try:
-        await write(call_context(request, deps.options.write(request)), body.name)
-    except ArtemisError as exc:
-        raise http_error(exc) from exc
+    await deps.layer.consul.declarations.end_maintenance(call_context(request, deps.options.write(request)), body.name)
     return respond(deps.node, request, {})

@@ -15,9 +15,8 @@ from artemis.api.http.options import call_context
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.admin.tokens import Name, Text
 from artemis.api.protocols.common.bodies import parse_body, to_fields
-from artemis.api.protocols.common.responses import http_error, respond
+from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
-from artemis.errors import ArtemisError
 
 Word = Annotated[str, Meta(pattern=r"^[!-~]+\Z")]
 UrlText = Annotated[Word, Meta(max_length=URL_CHARACTERS_MAX)]
@@ -70,7 +69,7 @@ async def list_issuers(deps: Dependencies, request: DialectRequest) -> ApiRespon
 
 
 async def add_issuer(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """Add an issuer, or replace the one with the same name. Raises ``HTTPException``."""
+    """Add an issuer, or replace the one with the same name."""
     body = await parse_body(request, deps.settings, NewIssuer)
     source: KeySource | None = KeySource(body.jwks_url, body.ca, body.bearer)
     if body.jwks is not None:
@@ -81,21 +80,15 @@ async def add_issuer(deps: Dependencies, request: DialectRequest) -> ApiResponse
         source = None
     issuer = Issuer(body.name, body.url, body.audiences, body.name_claim, source, ())
     call = call_context(request, deps.options.write(request))
-    try:
-        issuer, existed = await deps.layer.issuers.add(call, issuer, body.jwks, force=body.force)
-    except ArtemisError as exc:
-        raise http_error(exc) from exc
+    issuer, existed = await deps.layer.issuers.add(call, issuer, body.jwks, force=body.force)
     result = ChangedIssuer(existed, deps.layer.issuers.tokens_of(body.name), _describe(issuer))
     return respond(deps.node, request, to_fields(result))
 
 
 async def remove_issuer(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """Remove an issuer. A missing one is an error only if it exists in another case. Raises ``HTTPException``."""
+    """Remove an issuer. A missing one is an error only if it exists in another case."""
     body = await parse_body(request, deps.settings, IssuerName)
-    try:
-        existed = await deps.layer.issuers.remove(call_context(request, deps.options.write(request)), body.name)
-    except ArtemisError as exc:
-        raise http_error(exc) from exc
+    existed = await deps.layer.issuers.remove(call_context(request, deps.options.write(request)), body.name)
     return respond(deps.node, request, to_fields(ChangedIssuer(existed, deps.layer.issuers.tokens_of(body.name))))
 
 

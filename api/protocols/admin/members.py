@@ -17,12 +17,11 @@ from artemis.api.http.options import call_context
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.admin.schemas import ClusterMember, Members
 from artemis.api.protocols.common.bodies import parse_body, to_fields
-from artemis.api.protocols.common.responses import http_error, respond
+from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.discovery.catalog import CatalogReads
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.consensus.members import ChangeVerb, ConfigChange
-from artemis.errors import ArtemisError
 
 
 class ChangeMember(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -65,13 +64,10 @@ def members_of(node: ReplicatedRegistry) -> dict[str, object]:
 
 
 async def change_members(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """Respond with the members once the change is committed. Raises ``HTTPException``."""
+    """Respond with the members once the change is committed."""
     change = _change_of(await parse_body(request, deps.settings, ChangeMember))
     request.audit_fields = lambda: {"member": change.node_id, "change": change.verb}
-    try:
-        await deps.layer.cluster.change_members(call_context(request, deps.options.write(request)), change)
-    except ArtemisError as exc:
-        raise http_error(exc) from exc
+    await deps.layer.cluster.change_members(call_context(request, deps.options.write(request)), change)
     return respond(deps.node, request, members_of(deps.node))
 
 

@@ -6,8 +6,8 @@ export and in the request that imports it, and nowhere else.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Mapping
-from typing import Annotated, Literal, TypeVar
+from collections.abc import Mapping
+from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
@@ -19,18 +19,17 @@ from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.admin.schemas import INT64, Millis, Revision
 from artemis.api.protocols.common.bodies import Fields, parse_body, report, to_fields
 from artemis.api.protocols.common.deployment import Deployment
-from artemis.api.protocols.common.responses import http_error, respond
+from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.context import CallContext
 from artemis.api.service.discovery.imports import import_status
 from artemis.api.service.regions.links import Endpoint, LinkErrorReason, LinkFailure
-from artemis.errors import ArtemisError, InvalidInput
+from artemis.errors import InvalidInput
 from artemis.model import canonical
 from artemis.regions.imports import Import
 
 CA_CHARACTERS_MAX = 64 * 1024
 
-T = TypeVar("T")
 Prefixes = Annotated[list[str], Meta(description="Prefixes of the exported services. Empty: all.")]
 
 
@@ -152,7 +151,7 @@ class Regions(Struct):
 
 
 class RegionRoutes:
-    """The handlers for links. They raise ``HTTPException``."""
+    """The handlers for links. They raise ``HTTPException`` for malformed requests."""
 
     def __init__(self, deps: Dependencies, deployment: Deployment) -> None:
         self._deps = deps
@@ -208,10 +207,10 @@ class RegionRoutes:
         services = list(dict.fromkeys(map(canonical, body.services)))
         created = CreatedExport(name=canonical(body.name), services=services, region=self._regions.own_name)
         if body.update:
-            former = await _or_http_error(self._regions.update_export(self._call(request), body.name, services))
+            former = await self._regions.update_export(self._call(request), body.name, services)
         else:
             call = self._call(request)
-            made = await _or_http_error(self._regions.export(call, body.name, services, body.urls, force=body.force))
+            made = await self._regions.export(call, body.name, services, body.urls, force=body.force)
             former = made.former_prefixes
             created.urls, created.token, created.replaced = list(made.urls), made.secret, made.replaced
         if former is not None and (added := await self._regions.widening(former, services)):
@@ -221,7 +220,7 @@ class RegionRoutes:
     async def _rotate(self, request: DialectRequest, body: NewExport) -> ApiResponse:
         if body.services or body.all or body.update:
             raise bad_request("rotate: changes only the secret, so it cannot be combined with services, all or update")
-        made, prefixes = await _or_http_error(self._regions.rotate(self._call(request), body.name, body.urls))
+        made, prefixes = await self._regions.rotate(self._call(request), body.name, body.urls)
         created = CreatedExport(
             name=canonical(body.name),
             services=list(prefixes),
@@ -234,7 +233,7 @@ class RegionRoutes:
     async def unexport(self, request: DialectRequest) -> ApiResponse:
         """Delete an export. It is not an error if there is none."""
         body = await parse_body(request, self._deps.settings, RegionName)
-        existed = await _or_http_error(self._regions.unexport(self._call(request), body.name))
+        existed = await self._regions.unexport(self._call(request), body.name)
         return respond(self._deps.node, request, to_fields(ChangedLink(canonical(body.name), existed)))
 
     async def import_region(self, request: DialectRequest) -> ApiResponse:
@@ -245,8 +244,8 @@ class RegionRoutes:
         endpoint = Endpoint(body.region, body.urls, None if body.ca is UNSET else body.ca, body.token)
         most = None if body.instances_max is UNSET else body.instances_max
         call = self._call(request)
-        existed = await _or_http_error(
-            self._regions.import_region(call, self._verify_from_node, endpoint, pinned=body.pinned, instances_max=most)
+        existed = await self._regions.import_region(
+            call, self._verify_from_node, endpoint, pinned=body.pinned, instances_max=most
         )
         return respond(self._deps.node, request, to_fields(ChangedLink(canonical(body.region), existed)))
 
@@ -254,13 +253,13 @@ class RegionRoutes:
         if body.pinned or body.ca is not UNSET or body.instances_max is not UNSET:
             raise bad_request("urls: is empty, so only the secret changes; pinned, ca and instances_max need URLs")
         call = self._call(request)
-        await _or_http_error(self._regions.import_secret(call, self._verify_from_node, body.region, body.token))
+        await self._regions.import_secret(call, self._verify_from_node, body.region, body.token)
         return respond(self._deps.node, request, to_fields(ChangedLink(canonical(body.region), existed=True)))
 
     async def remove(self, request: DialectRequest) -> ApiResponse:
         """End an import. It is not an error if there is none."""
         body = await parse_body(request, self._deps.settings, RegionName)
-        existed = await _or_http_error(self._regions.remove(self._call(request), body.name))
+        existed = await self._regions.remove(self._call(request), body.name)
         return respond(self._deps.node, request, to_fields(ChangedLink(canonical(body.name), existed)))
 
     def _listed(self, found: Import, failures: Mapping[str, LinkFailure]) -> ListedImport:
@@ -283,10 +282,3 @@ class RegionRoutes:
 
     def _call(self, request: DialectRequest) -> CallContext:
         return call_context(request, self._deps.options.write(request))
-
-
-async def _or_http_error(operation: Awaitable[T]) -> T:
-    try:
-        return await operation
-    except ArtemisError as exc:
-        raise http_error(exc) from exc

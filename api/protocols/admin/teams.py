@@ -13,12 +13,11 @@ from artemis.api.http.errors import bad_request
 from artemis.api.http.options import READ_PARAMETERS, call_context, read_number, read_parameters
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.common.bodies import Fields, parse_body, report, to_fields
-from artemis.api.protocols.common.responses import http_error, respond
+from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.reports.inventory import ROWS_MAX
 from artemis.api.service.teams.service import ListedTeam
 from artemis.api.service.teams.usage import gives_names_back
-from artemis.errors import ArtemisError
 from artemis.model import canonical
 from artemis.teams.model import NO_TEAM, Team
 
@@ -78,21 +77,18 @@ async def list_teams(deps: Dependencies, request: DialectRequest) -> ApiResponse
 
 
 async def set_team(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """Create a team, or replace the one with the same name. Raises ``HTTPException``."""
+    """Create a team, or replace the one with the same name."""
     body = await parse_body(request, deps.settings, NewTeam)
     has_names = bool(body.services or body.exact_services or body.keys)
     if not has_names and body.share is UNSET:
         raise bad_request("body: must have services, exact_services, keys or share")
     share = None if body.share is UNSET else body.share
     call = call_context(request, deps.options.write(request))
-    try:
-        if has_names:
-            team = validated_team(body.name, body.services, body.exact_services, body.keys, share)
-        else:
-            team = Team(team_name(body.name), share=parse_share(share))
-        change = await deps.layer.teams.set(call, team, names_share=body.share is not UNSET, force=body.force)
-    except ArtemisError as exc:
-        raise http_error(exc) from exc
+    if has_names:
+        team = validated_team(body.name, body.services, body.exact_services, body.keys, share)
+    else:
+        team = Team(team_name(body.name), share=parse_share(share))
+    change = await deps.layer.teams.set(call, team, names_share=body.share is not UNSET, force=body.force)
     result = ChangedTeam(change.existed, deps.layer.teams.describe(change.team))
     if change.existed and (former := change.former) is not None:
         former_share = None if former.share is None else share_text(former.share)
@@ -106,9 +102,6 @@ async def delete_team(deps: Dependencies, request: DialectRequest) -> ApiRespons
     """Delete a team, but none of its instances or keys. It is not an error if there is none."""
     body = await parse_body(request, deps.settings, TeamName)
     call = call_context(request, deps.options.write(request))
-    try:
-        existed = await deps.layer.teams.delete(call, team_name(body.name))
-    except ArtemisError as exc:
-        raise http_error(exc) from exc
+    existed = await deps.layer.teams.delete(call, team_name(body.name))
     warning = deps.layer.teams.describe(Team(NO_TEAM)).warning
     return respond(deps.node, request, to_fields(ChangedTeam(existed, warning=warning)))

@@ -17,7 +17,7 @@ from artemis.api.http.options import call_context
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.admin.schemas import Millis
 from artemis.api.protocols.common.bodies import parse_body, to_fields
-from artemis.api.protocols.common.responses import http_error, respond
+from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.access.admin.tokens import TokenFields
 from artemis.api.service.access.authenticator import DAY_MS
@@ -26,7 +26,6 @@ from artemis.api.service.access.principal import NO_PERMISSION
 from artemis.api.service.context import CallContext
 from artemis.api.service.event_filters import ActorInfo
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
-from artemis.errors import ArtemisError
 
 Name = Annotated[str, Meta(pattern=rf"^{NAME}\Z")]
 Text = Annotated[str, Meta(min_length=1, max_length=1024)]
@@ -220,41 +219,29 @@ class TokenRoutes:
         """Create a token. Replacing one with the same id requires ``force``."""
         body = await parse_body(request, self._deps.settings, NewToken)
         call = self._call(request)
-        try:
-            secret, existed = await self._tokens.create(
-                call, body.id, _fields_of(body), certificate=body.certificate, force=body.force
-            )
-        except ArtemisError as exc:
-            raise http_error(exc) from exc
+        secret, existed = await self._tokens.create(
+            call, body.id, _fields_of(body), certificate=body.certificate, force=body.force
+        )
         return self._respond(request, CreatedToken(body.id, secret, existed))
 
     async def update(self, request: DialectRequest) -> ApiResponse:
         """Replace the fields of a token that the request has."""
         body = await parse_body(request, self._deps.settings, TokenUpdate)
-        try:
-            before, after = await self._tokens.update(self._call(request), body.id, _fields_of(body), force=body.force)
-        except ArtemisError as exc:
-            raise http_error(exc) from exc
+        before, after = await self._tokens.update(self._call(request), body.id, _fields_of(body), force=body.force)
         return self._respond(request, UpdatedToken(self._describe(before), self._describe(after)))
 
     async def rotate(self, request: DialectRequest) -> ApiResponse:
         """Give a token a new secret."""
         body = await parse_body(request, self._deps.settings, TokenRotation)
         days = None if body.days is UNSET else body.days
-        try:
-            secret, token = await self._tokens.rotate(self._call(request), body.id, body.overlap_ms, days)
-        except ArtemisError as exc:
-            raise http_error(exc) from exc
+        secret, token = await self._tokens.rotate(self._call(request), body.id, body.overlap_ms, days)
         described = self._describe(token)
         return self._respond(request, RotatedToken(body.id, secret, described.overlap_ends_at, described.ends_at))
 
     async def delete(self, request: DialectRequest) -> ApiResponse:
         """Delete a token. A missing token is an error only if its name exists in another case."""
         body = await parse_body(request, self._deps.settings, TokenName)
-        try:
-            existed = await self._tokens.delete(self._call(request), body.id)
-        except ArtemisError as exc:
-            raise http_error(exc) from exc
+        existed = await self._tokens.delete(self._call(request), body.id)
         return self._respond(request, DeletedToken(existed))
 
     def _call(self, request: DialectRequest) -> CallContext:

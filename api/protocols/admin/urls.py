@@ -7,7 +7,8 @@ from functools import partial
 
 from starlette.routing import BaseRoute
 
-from artemis.api.http.routing import GET, POST
+from artemis.api.http.responses import ApiResponse
+from artemis.api.http.routing import GET, POST, Handler
 from artemis.api.protocols.admin import apply, history, hosts, issuers, losses, mirror, reports, rules, teams
 from artemis.api.protocols.admin.backups import BackupRoute
 from artemis.api.protocols.admin.checks import CheckRoutes
@@ -21,16 +22,32 @@ from artemis.api.protocols.admin.status import NodeRoutes
 from artemis.api.protocols.admin.tokens import TokenRoutes
 from artemis.api.protocols.admin.traffic import TrafficRoutes
 from artemis.api.protocols.admin.watchers import WatcherList
+from artemis.api.protocols.common.responses import http_error
 from artemis.api.protocols.common.routing import BARE, RouteSpec, api_mounts
 from artemis.api.protocols.components import Components
 from artemis.api.protocols.dialects import DialectPolicy
 from artemis.api.protocols.dialects.java import JAVA
+from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.protocols.dialects.snake import SNAKE
 from artemis.api.service import operations
+from artemis.api.service.operations import Operation
+from artemis.errors import ArtemisError
 
 # Directly under /api/, these routes always default to snake_case, whatever the setting snake_default says. That
 # setting exists for clients of the Rust server, which never call these routes.
 route = partial(RouteSpec, root_dialects=DialectPolicy(SNAKE, JAVA))
+
+
+def admin_write(path: str, handler: Handler, operation: Operation) -> RouteSpec:
+    """A POST route that reports a refusal as an HTTP status, and not as HTTP 200 with an error code in the body."""
+
+    async def serve(request: DialectRequest) -> ApiResponse:
+        try:
+            return await handler(request)
+        except ArtemisError as exc:
+            raise http_error(exc) from exc
+
+    return route(POST, path, serve, operation)
 
 
 def routes(components: Components) -> Iterator[BaseRoute]:
@@ -62,30 +79,30 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         route(GET, "/checks", checks.checks, operations.LIST_CHECKS),
         route(POST, "/checks/report", checks.report, operations.REPORT_CHECK, response="heartbeat"),
         route(POST, "/checks/run", checks.run, operations.RUN_CHECKS),
-        route(POST, "/members/change", partial(change_members, deps), operations.CHANGE_MEMBERS),
+        admin_write("/members/change", partial(change_members, deps), operations.CHANGE_MEMBERS),
         route(GET, "/snapshot", backup.get, operations.BACK_UP),
         route(GET, "/tokens", tokens.tokens, operations.LIST_TOKENS),
-        route(POST, "/tokens/create", tokens.create, operations.CREATE_TOKEN),
-        route(POST, "/tokens/delete", tokens.delete, operations.DELETE_TOKEN),
-        route(POST, "/tokens/update", tokens.update, operations.UPDATE_TOKEN),
-        route(POST, "/tokens/rotate", tokens.rotate, operations.ROTATE_TOKEN),
+        admin_write("/tokens/create", tokens.create, operations.CREATE_TOKEN),
+        admin_write("/tokens/delete", tokens.delete, operations.DELETE_TOKEN),
+        admin_write("/tokens/update", tokens.update, operations.UPDATE_TOKEN),
+        admin_write("/tokens/rotate", tokens.rotate, operations.ROTATE_TOKEN),
         route(GET, "/whoami", tokens.whoami, operations.WHOAMI),
         route(GET, "/issuers", partial(issuers.list_issuers, deps), operations.LIST_ISSUERS),
-        route(POST, "/issuers/add", partial(issuers.add_issuer, deps), operations.ADD_ISSUER),
-        route(POST, "/issuers/remove", partial(issuers.remove_issuer, deps), operations.REMOVE_ISSUER),
+        admin_write("/issuers/add", partial(issuers.add_issuer, deps), operations.ADD_ISSUER),
+        admin_write("/issuers/remove", partial(issuers.remove_issuer, deps), operations.REMOVE_ISSUER),
         route(GET, "/teams", partial(teams.list_teams, deps), operations.LIST_TEAMS),
-        route(POST, "/teams/set", partial(teams.set_team, deps), operations.SET_TEAM),
-        route(POST, "/teams/delete", partial(teams.delete_team, deps), operations.DELETE_TEAM),
+        admin_write("/teams/set", partial(teams.set_team, deps), operations.SET_TEAM),
+        admin_write("/teams/delete", partial(teams.delete_team, deps), operations.DELETE_TEAM),
         route(GET, "/hosts", partial(hosts.list_hosts, deps), operations.LIST_HOSTS),
-        route(POST, "/hosts/declare", partial(hosts.declare, deps), operations.DECLARE_HOST),
-        route(POST, "/hosts/undeclare", partial(hosts.undeclare, deps), operations.UNDECLARE_HOST),
-        route(POST, "/hosts/end-maintenance", partial(hosts.end_maintenance, deps), operations.END_HOST_MAINTENANCE),
+        admin_write("/hosts/declare", partial(hosts.declare, deps), operations.DECLARE_HOST),
+        admin_write("/hosts/undeclare", partial(hosts.undeclare, deps), operations.UNDECLARE_HOST),
+        admin_write("/hosts/end-maintenance", partial(hosts.end_maintenance, deps), operations.END_HOST_MAINTENANCE),
         route(GET, "/export", partial(get_export, deps), operations.READ_EXPORT),
         route(GET, "/regions", regions.regions, operations.LIST_REGIONS),
-        route(POST, "/regions/export", regions.export, operations.EXPORT_REGION),
-        route(POST, "/regions/unexport", regions.unexport, operations.UNEXPORT_REGION),
-        route(POST, "/regions/import", regions.import_region, operations.IMPORT_REGION),
-        route(POST, "/regions/remove", regions.remove, operations.REMOVE_REGION),
+        admin_write("/regions/export", regions.export, operations.EXPORT_REGION),
+        admin_write("/regions/unexport", regions.unexport, operations.UNEXPORT_REGION),
+        admin_write("/regions/import", regions.import_region, operations.IMPORT_REGION),
+        admin_write("/regions/remove", regions.remove, operations.REMOVE_REGION),
         route(GET, "/failover", failover.policies, operations.LIST_FAILOVER),
         route(POST, "/failover", failover.set_policy, operations.SET_FAILOVER),
         route(POST, "/apply", partial(apply.apply, deps), operations.APPLY),
