@@ -10,19 +10,18 @@ from artemis.api.common.apply.messages import ApplyRequest
 from artemis.api.http.auth import credentials_of
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
-from artemis.api.http.options import READ_PARAMETERS, call_context, read_parameters
+from artemis.api.http.options import READ_PARAMETERS, read_parameters
 from artemis.api.http.responses import NOT_APPLIED, ApiResponse
-from artemis.api.protocols.common.bodies import Fields, decode_body, report
+from artemis.api.protocols.admin.common import read_flag, report, wait_for_read, write_context
+from artemis.api.protocols.common.bodies import Fields, decode_body
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.apply.ownership import ObjectRef
 
 
 async def apply(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """Make the cluster match the named set of definitions in the request, or report every problem with them."""
-    options = deps.options.write(request)
-    if options.expected_revision is not None:
-        raise bad_request("If-Match, If-None-Match: must not be sent; an apply has no conditions")
-    call = call_context(request, options)
+    refusal = "If-Match, If-None-Match: must not be sent; an apply has no conditions"
+    call = write_context(deps, request, if_conditional=refusal)
     body = decode_body((await request.read_json(deps.settings.body_bytes_max, OBJECTS_MAX)).content, ApplyRequest)
     by = deps.layer.traffic.author(call, body.by, body.reason or f"apply of the set {body.set}", "apply")
     authorizer, credentials = deps.layer.authorizer, credentials_of(request.scope)
@@ -39,26 +38,24 @@ async def definitions(deps: Dependencies, request: DialectRequest) -> ApiRespons
     section = SECTIONS.get(given.get("section", ""))
     if section is None:
         raise bad_request(f"section: must be one of {', '.join(SECTIONS)}")
-    if given.get("hidden", "false") not in ("true", "false"):
-        raise bad_request("hidden: must be true or false")
+    with_hidden = read_flag(given, "hidden")
     try:
         after = msgspec.json.decode(given["after"], type=ObjectRef) if "after" in given else ObjectRef(section.kind)
     except (msgspec.DecodeError, UnicodeError):
         raise bad_request("after: must be the value of next in the previous page") from None
 
-    async def query() -> Fields:
-        prefix = given.get("prefix", "")
-        is_admin = deps.layer.authorizer.is_admin(credentials_of(request.scope))
-        page = await deps.layer.definitions.page(request.principal, section.kind, prefix, after, is_admin=is_admin)
-        return {
-            "definitions": _verbatim(page.definitions),
-            "skipped": page.skipped,
-            "unverified": page.unverified,
-            "hidden": _verbatim(page.hidden) if given.get("hidden") == "true" else None,
-            "next": None if page.last is None else msgspec.json.encode(page.last).decode(),
-        }
-
-    return await report(deps, request, query)
+    read = await wait_for_read(deps, request)
+    prefix = given.get("prefix", "")
+    is_admin = deps.layer.authorizer.is_admin(credentials_of(request.scope))
+    page = await deps.layer.definitions.page(request.principal, section.kind, prefix, after, is_admin=is_admin)
+    fields: Fields = {
+        "definitions": _verbatim(page.definitions),
+        "skipped": page.skipped,
+        "unverified": page.unverified,
+        "hidden": _verbatim(page.hidden) if with_hidden else None,
+        "next": None if page.last is None else msgspec.json.encode(page.last).decode(),
+    }
+    return report(request, read, fields)
 
 
 def _verbatim(value: object) -> orjson.Fragment:

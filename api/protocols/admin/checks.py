@@ -13,12 +13,12 @@ from artemis.api.common.errors import NotFound
 from artemis.api.common.text import shown
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
-from artemis.api.http.options import READ_PARAMETERS, call_context, read_number, read_parameters
+from artemis.api.http.options import READ_PARAMETERS, read_number, read_parameters
 from artemis.api.http.responses import ApiResponse, Refusal
 from artemis.api.protocols.admin import schemas
-from artemis.api.protocols.admin.cursors import decode_cursor, encode_cursor
+from artemis.api.protocols.admin.common import encode_cursor, read_cursor, report, wait_for_read, write_context
 from artemis.api.protocols.admin.traffic import Name
-from artemis.api.protocols.common.bodies import Fields, parse_body, report, to_fields
+from artemis.api.protocols.common.bodies import Fields, parse_body, to_fields
 from artemis.api.protocols.common.deployment import Deployment
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
@@ -91,30 +91,28 @@ class CheckRoutes:
             limit=limit,
             text=canonical(given.get("text")),
             worst_first=bool(sort),
-            after=decode_cursor(given.get("after", "[]")),
+            after=read_cursor(given),
             scope=self._deps.layer.discovery.read_scope(request.principal, given.get("service")),
         )
 
-        async def query() -> Fields:
-            views, counts, following = await self._deps.layer.reports.checks(wanted)
-            return {
-                "checks": [to_fields(_listed(view)) for view in views],
-                "counts": counts,
-                "next": encode_cursor(following),
-                "truncated": following is not None,
-            }
-
-        return await report(self._deps, request, query)
+        read = await wait_for_read(self._deps, request)
+        views, counts, following = await self._deps.layer.reports.checks(wanted)
+        fields: Fields = {
+            "checks": [to_fields(_listed(view)) for view in views],
+            "counts": counts,
+            "next": encode_cursor(following),
+            "truncated": following is not None,
+        }
+        return report(request, read, fields)
 
     async def report(self, request: DialectRequest) -> ApiResponse:
         """Set the verdict of a TTL check and restart its TTL."""
         body = await parse_body(request, self._deps.settings, TtlReport, _CAMEL_REPORT)
-        options = self._deps.options.write(request)
-        if options.expected_revision is not None:
-            raise bad_request("If-Match, If-None-Match: must not be sent; a report has no conditions")
+        refusal = "If-Match, If-None-Match: must not be sent; a report has no conditions"
+        call = write_context(self._deps, request, if_conditional=refusal)
         key = identity(body.region_id, body.service_id, body.instance_id)
         try:
-            await self._checks.report(call_context(request, options), key, body.name, body.verdict, body.note)
+            await self._checks.report(call, key, body.name, body.verdict, body.note)
         except NotFound as exc:
             raise Refusal("data-not-found", exc.message) from exc
         return respond(self._deps.node, request, {}, "linearizable")

@@ -11,10 +11,11 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from artemis.api.config.settings import SERVICE_ID_CHARACTERS_MAX
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
-from artemis.api.http.options import READ_PARAMETERS, call_context, read_number, read_parameters
+from artemis.api.http.options import READ_PARAMETERS, read_number, read_parameters
 from artemis.api.http.responses import ApiResponse
+from artemis.api.protocols.admin.common import report, wait_for_read, write_context
 from artemis.api.protocols.admin.schemas import Millis, Truncated
-from artemis.api.protocols.common.bodies import Fields, parse_body, report, to_fields
+from artemis.api.protocols.common.bodies import parse_body, to_fields
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.event_filters import ActorInfo
@@ -105,17 +106,16 @@ class FailoverRoutes:
         named = given.get("service")
         scope = self._deps.layer.discovery.read_scope(request.principal, None if named == ALL_SERVICES else named)
 
-        async def query() -> Fields:
-            failover, service_id = self._deps.layer.failover, canonical(given.get("service"))
-            if service_id:
-                ids = [service_id] if failover.policy_of(service_id) or failover.regions_in_use(service_id) else []
-            else:
-                ids = failover.service_ids(given.get("after", ""), limit + 1, scope)
-            rows = list(map(self._row, ids[:limit]))
-            following = ids[limit - 1] if len(ids) > limit else None
-            return to_fields({"services": rows, "in_failover": failover.count_in_failover(scope), "next": following})
-
-        return await report(self._deps, request, query)
+        read = await wait_for_read(self._deps, request)
+        failover, service_id = self._deps.layer.failover, canonical(given.get("service"))
+        if service_id:
+            ids = [service_id] if failover.policy_of(service_id) or failover.regions_in_use(service_id) else []
+        else:
+            ids = failover.service_ids(given.get("after", ""), limit + 1, scope)
+        rows = list(map(self._row, ids[:limit]))
+        following = ids[limit - 1] if len(ids) > limit else None
+        fields = to_fields({"services": rows, "in_failover": failover.count_in_failover(scope), "next": following})
+        return report(request, read, fields)
 
     async def set_policy(self, request: DialectRequest) -> ApiResponse:
         """Store or delete a policy, and respond with its effect."""
@@ -126,7 +126,7 @@ class FailoverRoutes:
         min_up: int | None = None
         if not body.always:
             min_up = 1 if body.min_up is UNSET else body.min_up
-        layer, call = self._deps.layer, call_context(request, self._deps.options.write(request))
+        layer, call = self._deps.layer, write_context(self._deps, request)
         by = layer.traffic.author(call, body.by, body.reason or None, "failover")
         effect = await layer.failover.set_policy(call, body.service_id, body.regions, min_up, by, dry_run=body.dry_run)
         rows = [NeededRegions(*each) for each in islice(effect.needed.items(), EFFECT_ROWS_MAX)]

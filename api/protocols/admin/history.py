@@ -15,10 +15,11 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import READ_PARAMETERS, read_number, read_parameters
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.admin.reports import DEFAULT_LIMIT, read_flag
+from artemis.api.protocols.admin.common import read_flag, report, wait_for_read
+from artemis.api.protocols.admin.reports import DEFAULT_LIMIT
 from artemis.api.protocols.admin.schemas import HistoryGap
 from artemis.api.protocols.admin.traffic import target_fields
-from artemis.api.protocols.common.bodies import Fields, report, to_fields
+from artemis.api.protocols.common.bodies import Fields, to_fields
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.event_filters import EventFilter, Position, format_position, parse_position
 from artemis.api.service.history.chart import PERIODS
@@ -55,7 +56,7 @@ async def history(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     since_ms, until_ms = _read_times(given)
     limit = read_number(given, "limit", DEFAULT_LIMIT, range(ROWS_MAX + 1))
     service_id, instance_id = canonical(given.get("service")), canonical(given.get("instance"))
-    before = _read_cursor(given)
+    before = _read_position(given)
     collapse, included = read_flag(given, "collapse"), _parse_included(given)
     if given.get("key-text") and not included & Flag.KEYS:
         raise bad_request("key_text: requires include=keys or include=all")
@@ -78,20 +79,17 @@ async def history(deps: Dependencies, request: DialectRequest) -> ApiResponse:
         key_text=canonical(given.get("key-text")),
     )
 
-    async def query() -> Fields:
-        found = await deps.layer.history.page(wanted)
-        events = [_event_fields(row, collapse=collapse) for row in found.rows]
-        optional = {
-            "older": format_position(found.older),
-            "gaps": _gaps(found.gaps),
-            "degraded": found.problem or UNSET,
-            "not_permitted": [name for name, flag in OPTIONAL_CATEGORIES.items() if flag & included & forbidden]
-            or UNSET,
-        }
-        fields = {"completeSince": found.complete_since_ms, "events": events, "truncated": found.truncated}
-        return fields | to_fields(optional)
-
-    return await report(deps, request, query)
+    read = await wait_for_read(deps, request)
+    found = await deps.layer.history.page(wanted)
+    events = [_event_fields(row, collapse=collapse) for row in found.rows]
+    optional = {
+        "older": format_position(found.older),
+        "gaps": _gaps(found.gaps),
+        "degraded": found.problem or UNSET,
+        "not_permitted": [name for name, flag in OPTIONAL_CATEGORIES.items() if flag & included & forbidden] or UNSET,
+    }
+    fields = {"completeSince": found.complete_since_ms, "events": events, "truncated": found.truncated}
+    return report(request, read, fields | to_fields(optional))
 
 
 async def availability(deps: Dependencies, request: DialectRequest) -> ApiResponse:
@@ -105,15 +103,13 @@ async def availability(deps: Dependencies, request: DialectRequest) -> ApiRespon
     service_id = canonical(given["service"])
     deps.layer.discovery.read_scope(request.principal, service_id)
 
-    async def query() -> Fields:
-        chart = await deps.layer.charts.chart(service_id, period)
-        fields = {"since": chart.since_ms, "step_ms": chart.step_ms, "truncated": chart.has_more_actions}
-        return to_fields(fields | {"gaps": _gaps(chart.gaps), "degraded": chart.problem or UNSET}) | {
-            "serving": [-1 if count is None else count for count in chart.serving],
-            "actions": [_event_fields(row, collapse=True) for row in chart.actions],
-        }
-
-    return await report(deps, request, query)
+    read = await wait_for_read(deps, request)
+    chart = await deps.layer.charts.chart(service_id, period)
+    fields = to_fields({"since": chart.since_ms, "step_ms": chart.step_ms, "truncated": chart.has_more_actions})
+    fields |= to_fields({"gaps": _gaps(chart.gaps), "degraded": chart.problem or UNSET})
+    fields["serving"] = [-1 if count is None else count for count in chart.serving]
+    fields["actions"] = [_event_fields(row, collapse=True) for row in chart.actions]
+    return report(request, read, fields)
 
 
 async def outages(deps: Dependencies, request: DialectRequest) -> ApiResponse:
@@ -135,26 +131,24 @@ async def outages(deps: Dependencies, request: DialectRequest) -> ApiResponse:
         is_open_only=read_flag(given, "ongoing"),
         is_latest_only=read_flag(given, "latest"),
         has_dismissed=not read_flag(given, "undismissed"),
-        before=_read_cursor(given),
+        before=_read_position(given),
     )
 
-    async def query() -> Fields:
-        listing = deps.layer.outage_list
-        found = await listing.page(wanted)
-        rows = [
-            _outage_fields(each, listing.team_of(each.service_id))
-            async for chunk in slices(found.outages, HEAVY_BATCH_SIZE)
-            for each in chunk
-        ]
-        optional = {
-            "older": format_position(found.older),
-            "gaps": _gaps(found.gaps),
-            "degraded": found.problem or UNSET,
-        }
-        fields = {"completeSince": found.complete_since_ms, "outages": rows, "truncated": found.older is not None}
-        return fields | to_fields(optional)
-
-    return await report(deps, request, query)
+    read = await wait_for_read(deps, request)
+    listing = deps.layer.outage_list
+    found = await listing.page(wanted)
+    rows = [
+        _outage_fields(each, listing.team_of(each.service_id))
+        async for chunk in slices(found.outages, HEAVY_BATCH_SIZE)
+        for each in chunk
+    ]
+    optional = {
+        "older": format_position(found.older),
+        "gaps": _gaps(found.gaps),
+        "degraded": found.problem or UNSET,
+    }
+    fields = {"completeSince": found.complete_since_ms, "outages": rows, "truncated": found.older is not None}
+    return report(request, read, fields | to_fields(optional))
 
 
 def _outage_fields(outage: Outage, team: str | None) -> Fields:
@@ -186,7 +180,7 @@ def _read_times(given: Mapping[str, str]) -> tuple[int, int]:
     return read_number(given, "since", 0, allowed, unit), read_number(given, "until", INT64_MAX, allowed, unit)
 
 
-def _read_cursor(given: Mapping[str, str]) -> Position | None:
+def _read_position(given: Mapping[str, str]) -> Position | None:
     """The parameter ``before``. Raises ``HTTPException`` (400)."""
     try:
         return parse_position(given.get("before", ""), POSITION_LENGTH)

@@ -7,9 +7,10 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from artemis.api.http.dependencies import Dependencies
-from artemis.api.http.options import READ_PARAMETERS, call_context, read_number, read_parameters
+from artemis.api.http.options import READ_PARAMETERS, read_number, read_parameters
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.common.bodies import Fields, parse_body, report, to_fields
+from artemis.api.protocols.admin.common import report, wait_for_read, write_context
+from artemis.api.protocols.common.bodies import Fields, parse_body, to_fields
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects import DataMap
 from artemis.api.protocols.dialects.parsing import DialectRequest
@@ -37,17 +38,15 @@ async def list_hosts(deps: Dependencies, request: DialectRequest) -> ApiResponse
     given = read_parameters(request.query, ("after", "limit", *READ_PARAMETERS))
     limit = read_number(given, "limit", ROWS_MAX, range(1, ROWS_MAX + 1))
 
-    async def query() -> Fields:
-        page, cursor = deps.layer.consul.declarations.page(given.get("after", ""), limit)
-        return {"hosts": list(map(_fields, page)), "next": cursor}
-
-    return await report(deps, request, query)
+    read = await wait_for_read(deps, request)
+    page, cursor = deps.layer.consul.declarations.page(given.get("after", ""), limit)
+    return report(request, read, {"hosts": list(map(_fields, page)), "next": cursor})
 
 
 async def declare(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """Declare that a node is the host with its address."""
     body = await parse_body(request, deps.settings, NewHost)
-    call, declarations = call_context(request, deps.options.write(request)), deps.layer.consul.declarations
+    call, declarations = write_context(deps, request), deps.layer.consul.declarations
     former_address = await declarations.declare(call, body.name, body.address, body.metadata)
     host = declarations.get(body.name)
     fields: Fields = {} if host is None else {"host": _fields(host)}
@@ -59,12 +58,12 @@ async def declare(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 async def undeclare(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """End a declaration."""
     body = await parse_body(request, deps.settings, HostName)
-    await deps.layer.consul.declarations.undeclare(call_context(request, deps.options.write(request)), body.name)
+    await deps.layer.consul.declarations.undeclare(write_context(deps, request), body.name)
     return respond(deps.node, request, {})
 
 
 async def end_maintenance(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """End the maintenance mode of a host."""
     body = await parse_body(request, deps.settings, HostName)
-    await deps.layer.consul.declarations.end_maintenance(call_context(request, deps.options.write(request)), body.name)
+    await deps.layer.consul.declarations.end_maintenance(write_context(deps, request), body.name)
     return respond(deps.node, request, {})

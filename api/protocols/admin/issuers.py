@@ -11,8 +11,8 @@ from artemis.api.common.access.jwt_format import JWT_BYTES_MAX, URL_CHARACTERS_M
 from artemis.api.common.access.validation import CA_CHARACTERS_MAX
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
-from artemis.api.http.options import call_context
 from artemis.api.http.responses import ApiResponse
+from artemis.api.protocols.admin.common import write_context
 from artemis.api.protocols.admin.tokens import Name, Text
 from artemis.api.protocols.common.bodies import parse_body, to_fields
 from artemis.api.protocols.common.responses import respond
@@ -79,7 +79,7 @@ async def add_issuer(deps: Dependencies, request: DialectRequest) -> ApiResponse
             )
         source = None
     issuer = Issuer(body.name, body.url, body.audiences, body.name_claim, source, ())
-    call = call_context(request, deps.options.write(request))
+    call = write_context(deps, request)
     issuer, existed = await deps.layer.issuers.add(call, issuer, body.jwks, force=body.force)
     result = ChangedIssuer(existed, deps.layer.issuers.tokens_of(body.name), _describe(issuer))
     return respond(deps.node, request, to_fields(result))
@@ -88,7 +88,7 @@ async def add_issuer(deps: Dependencies, request: DialectRequest) -> ApiResponse
 async def remove_issuer(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """Remove an issuer. A missing one is an error only if it exists in another case."""
     body = await parse_body(request, deps.settings, IssuerName)
-    existed = await deps.layer.issuers.remove(call_context(request, deps.options.write(request)), body.name)
+    existed = await deps.layer.issuers.remove(write_context(deps, request), body.name)
     return respond(deps.node, request, to_fields(ChangedIssuer(existed, deps.layer.issuers.tokens_of(body.name))))
 
 

@@ -11,11 +11,18 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from artemis.api.http.dependencies import Dependencies
-from artemis.api.http.options import READ_PARAMETERS, call_context, read_number, read_parameters
+from artemis.api.http.options import READ_PARAMETERS, read_number, read_parameters
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.admin.cursors import decode_cursor, encode_cursor
-from artemis.api.protocols.admin.reports import DEFAULT_LIMIT, read_flag
-from artemis.api.protocols.common.bodies import Fields, parse_body, report, to_fields
+from artemis.api.protocols.admin.common import (
+    encode_cursor,
+    read_cursor,
+    read_flag,
+    report,
+    wait_for_read,
+    write_context,
+)
+from artemis.api.protocols.admin.reports import DEFAULT_LIMIT
+from artemis.api.protocols.common.bodies import parse_body, to_fields
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.reports.inventory import ROWS_MAX
@@ -37,23 +44,19 @@ async def lost_services(deps: Dependencies, request: DialectRequest) -> ApiRespo
     given = read_parameters(request.query, names)
     interrupted = read_flag(given, "interrupted")
     limit = read_number(given, "limit", DEFAULT_LIMIT, range(1, ROWS_MAX + 1))
-    after = decode_cursor(given.get("after", "[]"))
+    after = read_cursor(given)
     scope = deps.layer.discovery.read_scope(request.principal, given.get("service"))
     text, service_id = canonical(given.get("text")), canonical(given.get("service"))
 
-    async def query() -> Fields:
-        team = canonical(given.get("team"))
-        page, cursor = await deps.layer.losses.page(
-            text, service_id, after, limit, scope, team, interrupted=interrupted
-        )
-        return {"services": list(map(to_fields, page)), "next": encode_cursor(cursor)}
-
-    return await report(deps, request, query)
+    read = await wait_for_read(deps, request)
+    team = canonical(given.get("team"))
+    page, cursor = await deps.layer.losses.page(text, service_id, after, limit, scope, team, interrupted=interrupted)
+    return report(request, read, {"services": list(map(to_fields, page)), "next": encode_cursor(cursor)})
 
 
 async def dismiss(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """Dismiss the outages of services, and respond with the ids of the ones that had an outage to dismiss."""
     body = await parse_body(request, deps.settings, Dismissal)
-    call = call_context(request, deps.options.write(request))
+    call = write_context(deps, request)
     dismissed = await deps.layer.losses.dismiss(call, body.service_ids)
     return respond(deps.node, request, {"dismissed": dismissed}, "linearizable")

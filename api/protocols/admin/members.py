@@ -13,8 +13,8 @@ from msgspec import UNSET, Meta, UnsetType
 from artemis.api.config.addresses import NAME, Address
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
-from artemis.api.http.options import call_context
 from artemis.api.http.responses import ApiResponse
+from artemis.api.protocols.admin.common import write_context
 from artemis.api.protocols.admin.schemas import ClusterMember, Members
 from artemis.api.protocols.common.bodies import parse_body, to_fields
 from artemis.api.protocols.common.responses import respond
@@ -67,7 +67,7 @@ async def change_members(deps: Dependencies, request: DialectRequest) -> ApiResp
     """Respond with the members once the change is committed."""
     change = _change_of(await parse_body(request, deps.settings, ChangeMember))
     request.audit_fields = lambda: {"member": change.node_id, "change": change.verb}
-    await deps.layer.cluster.change_members(call_context(request, deps.options.write(request)), change)
+    await deps.layer.cluster.change_members(write_context(deps, request), change)
     return respond(deps.node, request, members_of(deps.node))
 
 

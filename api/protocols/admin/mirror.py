@@ -14,11 +14,10 @@ from msgspec.structs import asdict
 from artemis.api.common.integers import INT32_MAX, INT32_MIN, INT64_MAX
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
-from artemis.api.http.options import call_context
 from artemis.api.http.responses import NOT_APPLIED, ApiResponse
-from artemis.api.protocols.admin.cursors import encode_cursor
+from artemis.api.protocols.admin.common import encode_cursor, report, wait_for_read, write_context
 from artemis.api.protocols.admin.reports import inventory_query
-from artemis.api.protocols.common.bodies import Fields, decode_body, report, to_fields
+from artemis.api.protocols.common.bodies import Fields, decode_body, to_fields
 from artemis.api.protocols.dialects import DataMap
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.mirror import ITEMS_MAX, Change, MirroredRecord
@@ -71,20 +70,17 @@ async def instances(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List instances, each with its protocol-specific (foreign) registration and whether it gets traffic."""
     wanted = inventory_query(deps, request, (), "service")
 
-    async def query() -> Fields:
-        page, cursor = await deps.layer.mirror.page(wanted)
-        region_id = deps.layer.registration.region_id
-        return {"instances": list(map(_row, page)), "next": encode_cursor(cursor), "regionId": region_id}
-
-    return await report(deps, request, query)
+    read = await wait_for_read(deps, request)
+    page, cursor = await deps.layer.mirror.page(wanted)
+    region_id = deps.layer.registration.region_id
+    fields: Fields = {"instances": list(map(_row, page)), "next": encode_cursor(cursor), "regionId": region_id}
+    return report(request, read, fields)
 
 
 async def write(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """Register and remove instances, each under its own condition, and all only while the lock ``fence`` is held."""
-    options = deps.options.write(request)
-    if options.expected_revision is not None:
-        raise bad_request("If-Match: is not supported here; set expected_epoch in each change")
-    call = call_context(request, options)
+    refusal = "If-Match: is not supported here; set expected_epoch in each change"
+    call = write_context(deps, request, if_conditional=refusal)
     body = decode_body((await request.read_json(deps.settings.body_bytes_max, ITEMS_MAX)).content, WriteBody)
     changes = [_change(each, position) for position, each in enumerate(body.changes)]
     fence = None if body.fence is None else HoldsLock(body.fence.lock, body.fence.token)

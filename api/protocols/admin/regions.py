@@ -12,23 +12,23 @@ from typing import Annotated, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
+from artemis.access.tokens import Token
+from artemis.api.common.access.validation import CA_CHARACTERS_MAX
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
-from artemis.api.http.options import READ_PARAMETERS, call_context, read_parameters
+from artemis.api.http.options import READ_PARAMETERS, read_parameters
 from artemis.api.http.responses import ApiResponse
+from artemis.api.protocols.admin.common import report, wait_for_read, write_context
 from artemis.api.protocols.admin.schemas import INT64, Millis, Revision
-from artemis.api.protocols.common.bodies import Fields, parse_body, report, to_fields
+from artemis.api.protocols.common.bodies import parse_body, to_fields
 from artemis.api.protocols.common.deployment import Deployment
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
-from artemis.api.service.context import CallContext
 from artemis.api.service.discovery.imports import import_status
 from artemis.api.service.regions.links import Endpoint, LinkErrorReason, LinkFailure
 from artemis.errors import InvalidInput
 from artemis.model import canonical
 from artemis.regions.imports import Import
-
-CA_CHARACTERS_MAX = 64 * 1024
 
 Prefixes = Annotated[list[str], Meta(description="Prefixes of the exported services. Empty: all.")]
 
@@ -174,26 +174,17 @@ class RegionRoutes:
         read_parameters(request.query, READ_PARAMETERS)
         failures = await self._failures_of_node()
 
-        async def query() -> Fields:
-            node = self._deps.node
-            imports = [self._listed(each, failures) for each in self._regions.imports()]
-            if self._deps.layer.discovery.read_scope(request.principal) is not None:
-                # A caller limited to some services sees only the state of each link, because sizes, errors and exports
-                # would reveal other services.
-                imports = [replace(each, instances=0, bytes=0, errors=[]) for each in imports]
-                return to_fields(Regions(node.status().node_id, self._regions.own_name, imports, []))
-            exports = [
-                ListedExport(
-                    name=name,
-                    services=list(token.services),
-                    used_at=token.used_at_ms or None,
-                    rotating=len(token.digests) > 1,
-                )
-                for name, token in self._regions.exports().items()
-            ]
-            return to_fields(Regions(node.status().node_id, self._regions.own_name, imports, exports))
-
-        return await report(self._deps, request, query)
+        read = await wait_for_read(self._deps, request)
+        imports = [self._listed(each, failures) for each in self._regions.imports()]
+        if self._deps.layer.discovery.read_scope(request.principal) is not None:
+            # A caller limited to some services sees only the state of each link, because sizes, errors and exports
+            # would reveal other services.
+            imports = [replace(each, instances=0, bytes=0, errors=[]) for each in imports]
+            exports = []
+        else:
+            exports = [_listed_export(name, token) for name, token in self._regions.exports().items()]
+        found = Regions(self._deps.node.status().node_id, self._regions.own_name, imports, exports)
+        return report(request, read, to_fields(found))
 
     async def export(self, request: DialectRequest) -> ApiResponse:
         """Create an export with a new secret, or change either the services or the secret of one."""
@@ -206,10 +197,10 @@ class RegionRoutes:
             raise bad_request("urls: cannot be combined with update, which makes no invitation")
         services = list(dict.fromkeys(map(canonical, body.services)))
         created = CreatedExport(name=canonical(body.name), services=services, region=self._regions.own_name)
+        call = write_context(self._deps, request)
         if body.update:
-            former = await self._regions.update_export(self._call(request), body.name, services)
+            former = await self._regions.update_export(call, body.name, services)
         else:
-            call = self._call(request)
             made = await self._regions.export(call, body.name, services, body.urls, force=body.force)
             former = made.former_prefixes
             created.urls, created.token, created.replaced = list(made.urls), made.secret, made.replaced
@@ -220,7 +211,7 @@ class RegionRoutes:
     async def _rotate(self, request: DialectRequest, body: NewExport) -> ApiResponse:
         if body.services or body.all or body.update:
             raise bad_request("rotate: changes only the secret, so it cannot be combined with services, all or update")
-        made, prefixes = await self._regions.rotate(self._call(request), body.name, body.urls)
+        made, prefixes = await self._regions.rotate(write_context(self._deps, request), body.name, body.urls)
         created = CreatedExport(
             name=canonical(body.name),
             services=list(prefixes),
@@ -233,7 +224,7 @@ class RegionRoutes:
     async def unexport(self, request: DialectRequest) -> ApiResponse:
         """Delete an export. It is not an error if there is none."""
         body = await parse_body(request, self._deps.settings, RegionName)
-        existed = await self._regions.unexport(self._call(request), body.name)
+        existed = await self._regions.unexport(write_context(self._deps, request), body.name)
         return respond(self._deps.node, request, to_fields(ChangedLink(canonical(body.name), existed)))
 
     async def import_region(self, request: DialectRequest) -> ApiResponse:
@@ -243,7 +234,7 @@ class RegionRoutes:
             return await self._import_secret(request, body)
         endpoint = Endpoint(body.region, body.urls, None if body.ca is UNSET else body.ca, body.token)
         most = None if body.instances_max is UNSET else body.instances_max
-        call = self._call(request)
+        call = write_context(self._deps, request)
         existed = await self._regions.import_region(
             call, self._verify_from_node, endpoint, pinned=body.pinned, instances_max=most
         )
@@ -252,14 +243,14 @@ class RegionRoutes:
     async def _import_secret(self, request: DialectRequest, body: NewImport) -> ApiResponse:
         if body.pinned or body.ca is not UNSET or body.instances_max is not UNSET:
             raise bad_request("urls: is empty, so only the secret changes; pinned, ca and instances_max need URLs")
-        call = self._call(request)
+        call = write_context(self._deps, request)
         await self._regions.import_secret(call, self._verify_from_node, body.region, body.token)
         return respond(self._deps.node, request, to_fields(ChangedLink(canonical(body.region), existed=True)))
 
     async def remove(self, request: DialectRequest) -> ApiResponse:
         """End an import. It is not an error if there is none."""
         body = await parse_body(request, self._deps.settings, RegionName)
-        existed = await self._regions.remove(self._call(request), body.name)
+        existed = await self._regions.remove(write_context(self._deps, request), body.name)
         return respond(self._deps.node, request, to_fields(ChangedLink(canonical(body.name), existed)))
 
     def _listed(self, found: Import, failures: Mapping[str, LinkFailure]) -> ListedImport:
@@ -280,5 +271,7 @@ class RegionRoutes:
             errors=[] if failure is None else [LinkProblem(node_id, failure.reason, failure.message, failure.at_ms)],
         )
 
-    def _call(self, request: DialectRequest) -> CallContext:
-        return call_context(request, self._deps.options.write(request))
+
+def _listed_export(name: str, token: Token) -> ListedExport:
+    rotating = len(token.digests) > 1
+    return ListedExport(name=name, services=list(token.services), used_at=token.used_at_ms or None, rotating=rotating)

@@ -18,8 +18,8 @@ from artemis.api.http.errors import bad_request
 from artemis.api.http.options import READ_PARAMETERS, read_number, read_parameters
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.admin.checks import check_state
-from artemis.api.protocols.admin.cursors import decode_cursor, encode_cursor
-from artemis.api.protocols.common.bodies import Fields, report, to_fields
+from artemis.api.protocols.admin.common import encode_cursor, read_cursor, read_flag, report, wait_for_read
+from artemis.api.protocols.common.bodies import Fields, to_fields
 from artemis.api.protocols.common.deployment import Deployment
 from artemis.api.protocols.dialects import DataMap
 from artemis.api.protocols.dialects.parsing import DialectRequest
@@ -49,11 +49,9 @@ async def services(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List the services whose id contains ``text``, with their instance counts."""
     wanted = inventory_query(deps, request, SERVICE_COLUMNS, "from", *FILTERS)
 
-    async def query() -> Fields:
-        page, cursor = await deps.layer.inventory.services(wanted)
-        return {"services": list(map(to_fields, page)), "next": encode_cursor(cursor)}
-
-    return await report(deps, request, query)
+    read = await wait_for_read(deps, request)
+    page, cursor = await deps.layer.inventory.services(wanted)
+    return report(request, read, {"services": list(map(to_fields, page)), "next": encode_cursor(cursor)})
 
 
 async def instances(deps: Dependencies, request: DialectRequest) -> ApiResponse:
@@ -62,22 +60,18 @@ async def instances(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     if wanted.instance_id and not wanted.service_id:
         raise bad_request("service: is required with instance")
 
-    async def query() -> Fields:
-        page, cursor = await deps.layer.inventory.instances(wanted)
-        return {"instances": [_instance_fields(*row) for row in page], "next": encode_cursor(cursor)}
-
-    return await report(deps, request, query)
+    read = await wait_for_read(deps, request)
+    page, cursor = await deps.layer.inventory.instances(wanted)
+    return report(request, read, {"instances": [_instance_fields(*row) for row in page], "next": encode_cursor(cursor)})
 
 
 async def machines(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List the machines whose address or name contains ``text``, with their instance counts."""
     wanted = inventory_query(deps, request, MACHINE_COLUMNS, "zone")
 
-    async def query() -> Fields:
-        page, cursor = await deps.layer.reports.machines(wanted)
-        return {"machines": list(map(to_fields, page)), "next": encode_cursor(cursor)}
-
-    return await report(deps, request, query)
+    read = await wait_for_read(deps, request)
+    page, cursor = await deps.layer.reports.machines(wanted)
+    return report(request, read, {"machines": list(map(to_fields, page)), "next": encode_cursor(cursor)})
 
 
 async def why(deps: Dependencies, deployment: Deployment, request: DialectRequest) -> ApiResponse:
@@ -93,31 +87,28 @@ async def why(deps: Dependencies, deployment: Deployment, request: DialectReques
         raise bad_request("query: must have either service, instance or both, or else ip")
     scope = deps.layer.discovery.read_scope(request.principal, service)
 
-    async def query() -> Fields:
-        diagnosis = deps.layer.reports.diagnosis(
-            given.get("region"), given.get("zone"), scope, dns_resolves_hosts=deployment.dns_resolves_hosts
-        )
-        if ip is not None:
-            findings = await diagnosis.of_machine(ip)
-        elif service is None:
-            findings = await diagnosis.of_instance_id(given["instance"])
-        elif instance is None:
-            findings = await diagnosis.of_service(service)
-        else:
-            findings = await diagnosis.of_instance(service, instance)
-        is_admin = deps.layer.authorizer.is_admin(credentials_of(request.scope))
-        findings = await deps.layer.outages.complete(findings, service, instance, may_list_tokens=is_admin)
-        if service is not None:
-            findings = [*deps.layer.reports.region_findings(service), *findings]
-            if warning := deps.layer.teams.warning_about(service, request.principal):
-                findings.append(Finding("team-share", f"{warning[0].upper()}{warning[1:]}."))
-        reasons = [
-            {"code": code, "text": text, **(to_fields(key) if key else {})}
-            for code, text, key in findings[:FINDINGS_MAX]
-        ]
-        return {"reasons": reasons, "truncated": len(findings) > FINDINGS_MAX}
-
-    return await report(deps, request, query)
+    read = await wait_for_read(deps, request)
+    diagnosis = deps.layer.reports.diagnosis(
+        given.get("region"), given.get("zone"), scope, dns_resolves_hosts=deployment.dns_resolves_hosts
+    )
+    if ip is not None:
+        findings = await diagnosis.of_machine(ip)
+    elif service is None:
+        findings = await diagnosis.of_instance_id(given["instance"])
+    elif instance is None:
+        findings = await diagnosis.of_service(service)
+    else:
+        findings = await diagnosis.of_instance(service, instance)
+    is_admin = deps.layer.authorizer.is_admin(credentials_of(request.scope))
+    findings = await deps.layer.outages.complete(findings, service, instance, may_list_tokens=is_admin)
+    if service is not None:
+        findings = [*deps.layer.reports.region_findings(service), *findings]
+        if warning := deps.layer.teams.warning_about(service, request.principal):
+            findings.append(Finding("team-share", f"{warning[0].upper()}{warning[1:]}."))
+    reasons = [
+        {"code": code, "text": text, **(to_fields(key) if key else {})} for code, text, key in findings[:FINDINGS_MAX]
+    ]
+    return report(request, read, {"reasons": reasons, "truncated": len(findings) > FINDINGS_MAX})
 
 
 def inventory_query(
@@ -130,7 +121,7 @@ def inventory_query(
     given = read_parameters((each for each in request.query if each not in repeated), (*names, *READ_PARAMETERS))
     repeated += [(name, given[name]) for name in REPEATED if name in given]  # names that were not in lower case
     limit = read_number(given, "limit", DEFAULT_LIMIT, range(1, ROWS_MAX + 1))
-    after = decode_cursor(given.get("after", "[]"))
+    after = read_cursor(given)
     text, service_id, instance_id = (canonical(given.get(name)) for name in ("text", "service", "instance"))
     wanted = _instance_filter(given, repeated)
     sort, region = _sort(given.get("sort", ""), columns), canonical(given.get("from"))
@@ -164,13 +155,6 @@ def _instance_filter(given: Mapping[str, str], repeated: Sequence[tuple[str, str
         metadata=tuple((key, next(iter(value), None)) for key, *value in pairs),
         health=cast(Health | None, health),
     )
-
-
-def read_flag(given: Mapping[str, str], name: str) -> bool:
-    value = given.get(name, "false")
-    if value not in ("true", "false"):
-        raise bad_request(f"{name}: must be true or false, not {shown(value)}")
-    return value == "true"
 
 
 def _instance_fields(instance: Instance, state: InstanceState) -> Fields:

@@ -10,9 +10,10 @@ from artemis.api.common.teams.validation import parse_share, team_name, validate
 from artemis.api.common.text import share_text
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
-from artemis.api.http.options import READ_PARAMETERS, call_context, read_number, read_parameters
+from artemis.api.http.options import READ_PARAMETERS, read_number, read_parameters
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.common.bodies import Fields, parse_body, report, to_fields
+from artemis.api.protocols.admin.common import report, wait_for_read, write_context
+from artemis.api.protocols.common.bodies import parse_body, to_fields
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.reports.inventory import ROWS_MAX
@@ -68,12 +69,10 @@ async def list_teams(deps: Dependencies, request: DialectRequest) -> ApiResponse
     given = read_parameters(request.query, ("name", "after", "limit", *READ_PARAMETERS))
     limit = read_number(given, "limit", ROWS_MAX, range(1, ROWS_MAX + 1))
 
-    async def query() -> Fields:
-        name, after = canonical(given.get("name")), given.get("after", "")
-        page, cursor = await deps.layer.teams.page(request.principal, name, after, limit)
-        return {"teams": list(map(to_fields, page)), "next": cursor}
-
-    return await report(deps, request, query)
+    read = await wait_for_read(deps, request)
+    name, after = canonical(given.get("name")), given.get("after", "")
+    page, cursor = await deps.layer.teams.page(request.principal, name, after, limit)
+    return report(request, read, {"teams": list(map(to_fields, page)), "next": cursor})
 
 
 async def set_team(deps: Dependencies, request: DialectRequest) -> ApiResponse:
@@ -83,7 +82,7 @@ async def set_team(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     if not has_names and body.share is UNSET:
         raise bad_request("body: must have services, exact_services, keys or share")
     share = None if body.share is UNSET else body.share
-    call = call_context(request, deps.options.write(request))
+    call = write_context(deps, request)
     if has_names:
         team = validated_team(body.name, body.services, body.exact_services, body.keys, share)
     else:
@@ -101,7 +100,7 @@ async def set_team(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 async def delete_team(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """Delete a team, but none of its instances or keys. It is not an error if there is none."""
     body = await parse_body(request, deps.settings, TeamName)
-    call = call_context(request, deps.options.write(request))
+    call = write_context(deps, request)
     existed = await deps.layer.teams.delete(call, team_name(body.name))
     warning = deps.layer.teams.describe(Team(NO_TEAM)).warning
     return respond(deps.node, request, to_fields(ChangedTeam(existed, warning=warning)))

@@ -13,8 +13,8 @@ from artemis.api.common.access.validation import CLAIMS_MAX
 from artemis.api.config.addresses import NAME
 from artemis.api.http.auth import credentials_of, denial_error
 from artemis.api.http.dependencies import Dependencies
-from artemis.api.http.options import call_context
 from artemis.api.http.responses import ApiResponse
+from artemis.api.protocols.admin.common import write_context
 from artemis.api.protocols.admin.schemas import Millis
 from artemis.api.protocols.common.bodies import parse_body, to_fields
 from artemis.api.protocols.common.responses import respond
@@ -23,7 +23,6 @@ from artemis.api.service.access.admin.tokens import TokenFields
 from artemis.api.service.access.authenticator import DAY_MS
 from artemis.api.service.access.guard import DENIALS
 from artemis.api.service.access.principal import NO_PERMISSION
-from artemis.api.service.context import CallContext
 from artemis.api.service.event_filters import ActorInfo
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 
@@ -218,7 +217,7 @@ class TokenRoutes:
     async def create(self, request: DialectRequest) -> ApiResponse:
         """Create a token. Replacing one with the same id requires ``force``."""
         body = await parse_body(request, self._deps.settings, NewToken)
-        call = self._call(request)
+        call = write_context(self._deps, request)
         secret, existed = await self._tokens.create(
             call, body.id, _fields_of(body), certificate=body.certificate, force=body.force
         )
@@ -227,25 +226,24 @@ class TokenRoutes:
     async def update(self, request: DialectRequest) -> ApiResponse:
         """Replace the fields of a token that the request has."""
         body = await parse_body(request, self._deps.settings, TokenUpdate)
-        before, after = await self._tokens.update(self._call(request), body.id, _fields_of(body), force=body.force)
+        before, after = await self._tokens.update(
+            write_context(self._deps, request), body.id, _fields_of(body), force=body.force
+        )
         return self._respond(request, UpdatedToken(self._describe(before), self._describe(after)))
 
     async def rotate(self, request: DialectRequest) -> ApiResponse:
         """Give a token a new secret."""
         body = await parse_body(request, self._deps.settings, TokenRotation)
         days = None if body.days is UNSET else body.days
-        secret, token = await self._tokens.rotate(self._call(request), body.id, body.overlap_ms, days)
+        secret, token = await self._tokens.rotate(write_context(self._deps, request), body.id, body.overlap_ms, days)
         described = self._describe(token)
         return self._respond(request, RotatedToken(body.id, secret, described.overlap_ends_at, described.ends_at))
 
     async def delete(self, request: DialectRequest) -> ApiResponse:
         """Delete a token. A missing token is an error only if its name exists in another case."""
         body = await parse_body(request, self._deps.settings, TokenName)
-        existed = await self._tokens.delete(self._call(request), body.id)
+        existed = await self._tokens.delete(write_context(self._deps, request), body.id)
         return self._respond(request, DeletedToken(existed))
-
-    def _call(self, request: DialectRequest) -> CallContext:
-        return call_context(request, self._deps.options.write(request))
 
     def _respond(self, request: DialectRequest, body: Struct) -> ApiResponse:
         return respond(self._deps.node, request, to_fields(body))

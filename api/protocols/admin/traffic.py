@@ -20,10 +20,11 @@ from artemis.api.common.errors import BelowMinimum
 from artemis.api.common.text import whole_number
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
-from artemis.api.http.options import READ_PARAMETERS, call_context, read_number, read_parameters
+from artemis.api.http.options import READ_PARAMETERS, read_number, read_parameters
 from artemis.api.http.responses import NOT_APPLIED, ApiResponse
 from artemis.api.protocols.admin import schemas
-from artemis.api.protocols.common.bodies import Fields, parse_body, report, to_fields
+from artemis.api.protocols.admin.common import read_flag, report, wait_for_read, write_context
+from artemis.api.protocols.common.bodies import Fields, parse_body, to_fields
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.context import CallContext
@@ -189,33 +190,30 @@ class TrafficRoutes:
         service_id = canonical(given.get("service"))
         limit = read_number(given, "limit", ROWS_MAX, range(1, ROWS_MAX + 1))
         out_left, last_rule_id = _parse_cursor(given["cursor"]) if "cursor" in given else (None, 0)
-        if given.get("rules", "true") not in ("true", "false"):
-            raise bad_request("rules: must be true or false")
-        with_rules = given.get("rules") != "false"
+        with_rules = read_flag(given, "rules", default=True)
         scope = self._deps.layer.discovery.read_scope(request.principal, service_id)
 
-        async def query() -> Fields:
-            all_out = await self._traffic.pull_outs(service_id, scope)
-            all_rules = self._deps.layer.rules.rules(service_id, scope) if with_rules else []
-            # The cursor counts pull-outs from the oldest one. So new ones do not move it, and a bring-back between two
-            # pages can only repeat a row, never skip one.
-            out = all_out[:out_left]
-            rules = [rule for rule in all_rules if rule.id > last_rule_id]
-            newest, first = list(_first_page(reversed(out), limit)), list(_first_page(rules, limit))
-            is_truncated = len(newest) < len(out) or len(first) < len(rules)
-            cursor = f"{len(out) - len(newest)}-{first[-1].id if first else last_rule_id}"
-            return {
-                "out": list(map(self._pull_out_fields, newest)),
-                "outTotal": len(all_out),
-                "rules": list(map(to_fields, await self._deps.layer.rules.shares(first))),
-                "rulesTotal": len(all_rules),
-                "truncated": is_truncated,
-                # Not "next": released commands follow that field wherever they find it, and would print other rows.
-                **({"cursor": cursor} if is_truncated else {}),
-                "homeRegions": self._traffic.home_regions(),
-            }
-
-        return await report(self._deps, request, query)
+        read = await wait_for_read(self._deps, request)
+        all_out = await self._traffic.pull_outs(service_id, scope)
+        all_rules = self._deps.layer.rules.rules(service_id, scope) if with_rules else []
+        # The cursor counts pull-outs from the oldest one. So new ones do not move it, and a bring-back between two
+        # pages can only repeat a row, never skip one.
+        out = all_out[:out_left]
+        rules = [rule for rule in all_rules if rule.id > last_rule_id]
+        newest, first = list(_first_page(reversed(out), limit)), list(_first_page(rules, limit))
+        is_truncated = len(newest) < len(out) or len(first) < len(rules)
+        cursor = f"{len(out) - len(newest)}-{first[-1].id if first else last_rule_id}"
+        fields: Fields = {
+            "out": list(map(self._pull_out_fields, newest)),
+            "outTotal": len(all_out),
+            "rules": list(map(to_fields, await self._deps.layer.rules.shares(first))),
+            "rulesTotal": len(all_rules),
+            "truncated": is_truncated,
+            # Not "next": released commands follow that field wherever they find it, and would print other rows.
+            **({"cursor": cursor} if is_truncated else {}),
+            "homeRegions": self._traffic.home_regions(),
+        }
+        return report(request, read, fields)
 
     async def _change(
         self,
@@ -304,10 +302,8 @@ def intent_of(
 ) -> tuple[CallContext, Intent]:
     """Build the call context and the options of a traffic change. ``label`` names it in the operation log."""
     request.audit_fields = lambda: msgspec.to_builtins(body)
-    options = deps.options.write(request)
-    if options.expected_revision is not None:
-        raise bad_request("If-Match, If-None-Match: must not be sent; an operation has no conditions")
-    call = call_context(request, options)
+    refusal = "If-Match, If-None-Match: must not be sent; an operation has no conditions"
+    call = write_context(deps, request, if_conditional=refusal)
     by = deps.layer.traffic.author(call, body.by, body.reason, label)
     read = deps.options.read(request) if body.dry_run else None
     return call, Intent(by, (action, body), body.dry_run, read, strict=body.strict is True)
