@@ -93,68 +93,62 @@ class ServiceFailover(Struct, kw_only=True):
     in_use: Annotated[list[UsedRegion], Meta(description="The regions whose instances the service lists now.")]
 
 
-class FailoverRoutes:
-    """The failover handlers. They raise ``HTTPException`` for malformed requests."""
+async def policies(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """List the policies and the services in failover, by id and in pages, or what applies to one service."""
+    given = read_parameters(request.query, ("service", "after", "limit", *READ_PARAMETERS))
+    limit = min(read_number(given, "limit", ROWS_MAX, range(1, 2**31)), ROWS_MAX)
+    named = given.get("service")
+    scope = deps.layer.discovery.read_scope(request.principal, None if named == ALL_SERVICES else named)
 
-    def __init__(self, deps: Dependencies) -> None:
-        self._deps = deps
+    read = await wait_for_read(deps, request)
+    failover, service_id = deps.layer.failover, canonical(given.get("service"))
+    if service_id:
+        ids = [service_id] if failover.policy_of(service_id) or failover.regions_in_use(service_id) else []
+    else:
+        ids = failover.service_ids(given.get("after", ""), limit + 1, scope)
+    rows = [_row(deps, each) for each in ids[:limit]]
+    following = ids[limit - 1] if len(ids) > limit else None
+    fields = to_fields({"services": rows, "in_failover": failover.count_in_failover(scope), "next": following})
+    return report(request, read, fields)
 
-    async def policies(self, request: DialectRequest) -> ApiResponse:
-        """List the policies and the services in failover, by id and in pages, or what applies to one service."""
-        given = read_parameters(request.query, ("service", "after", "limit", *READ_PARAMETERS))
-        limit = min(read_number(given, "limit", ROWS_MAX, range(1, 2**31)), ROWS_MAX)
-        named = given.get("service")
-        scope = self._deps.layer.discovery.read_scope(request.principal, None if named == ALL_SERVICES else named)
 
-        read = await wait_for_read(self._deps, request)
-        failover, service_id = self._deps.layer.failover, canonical(given.get("service"))
-        if service_id:
-            ids = [service_id] if failover.policy_of(service_id) or failover.regions_in_use(service_id) else []
-        else:
-            ids = failover.service_ids(given.get("after", ""), limit + 1, scope)
-        rows = list(map(self._row, ids[:limit]))
-        following = ids[limit - 1] if len(ids) > limit else None
-        fields = to_fields({"services": rows, "in_failover": failover.count_in_failover(scope), "next": following})
-        return report(request, read, fields)
+async def set_policy(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """Store or delete a policy, and respond with its effect."""
+    body = await parse_body(request, deps.settings, NewPolicy)
+    request.audit_fields = lambda: msgspec.to_builtins(body)
+    if body.always and body.min_up is not UNSET:
+        raise bad_request("min_up: cannot be combined with always")
+    min_up: int | None = None
+    if not body.always:
+        min_up = 1 if body.min_up is UNSET else body.min_up
+    layer, call = deps.layer, write_context(deps, request)
+    by = layer.traffic.author(call, body.by, body.reason or None, "failover")
+    effect = await layer.failover.set_policy(call, body.service_id, body.regions, min_up, by, dry_run=body.dry_run)
+    rows = [NeededRegions(*each) for each in islice(effect.needed.items(), EFFECT_ROWS_MAX)]
+    found = PolicyEffect(_summary(body, effect), rows, len(rows) < len(effect.needed), effect.replaced)
+    return respond(deps.node, request, to_fields(found), "linearizable")
 
-    async def set_policy(self, request: DialectRequest) -> ApiResponse:
-        """Store or delete a policy, and respond with its effect."""
-        body = await parse_body(request, self._deps.settings, NewPolicy)
-        request.audit_fields = lambda: msgspec.to_builtins(body)
-        if body.always and body.min_up is not UNSET:
-            raise bad_request("min_up: cannot be combined with always")
-        min_up: int | None = None
-        if not body.always:
-            min_up = 1 if body.min_up is UNSET else body.min_up
-        layer, call = self._deps.layer, write_context(self._deps, request)
-        by = layer.traffic.author(call, body.by, body.reason or None, "failover")
-        effect = await layer.failover.set_policy(call, body.service_id, body.regions, min_up, by, dry_run=body.dry_run)
-        rows = [NeededRegions(*each) for each in islice(effect.needed.items(), EFFECT_ROWS_MAX)]
-        found = PolicyEffect(_summary(body, effect), rows, len(rows) < len(effect.needed), effect.replaced)
-        return respond(self._deps.node, request, to_fields(found), "linearizable")
 
-    def _row(self, service_id: str) -> ServiceFailover:
-        failover, clock = self._deps.layer.failover, self._deps.layer.clock
-        in_use = [
-            UsedRegion(
-                region=each.region, since=clock.past_ms(each.since_ms), leaving=each.unneeded_since_ms is not None
-            )
-            for each in failover.regions_in_use(service_id)
-        ]
-        policy = failover.policy_of(service_id)
-        if policy is None:
-            return ServiceFailover(service_id=service_id, regions=[], in_use=in_use)
-        return ServiceFailover(
-            service_id=service_id,
-            policy=policy.service_id,
-            regions=list(policy.regions),
-            min_up=policy.min_up,
-            by=policy.by.operator_id or None,
-            reason=policy.by.reason,
-            at=policy.by.at_ms,
-            actor=ActorInfo.of(policy.by.actor),
-            in_use=in_use,
-        )
+def _row(deps: Dependencies, service_id: str) -> ServiceFailover:
+    failover, clock = deps.layer.failover, deps.layer.clock
+    in_use = [
+        UsedRegion(region=each.region, since=clock.past_ms(each.since_ms), leaving=each.unneeded_since_ms is not None)
+        for each in failover.regions_in_use(service_id)
+    ]
+    policy = failover.policy_of(service_id)
+    if policy is None:
+        return ServiceFailover(service_id=service_id, regions=[], in_use=in_use)
+    return ServiceFailover(
+        service_id=service_id,
+        policy=policy.service_id,
+        regions=list(policy.regions),
+        min_up=policy.min_up,
+        by=policy.by.operator_id or None,
+        reason=policy.by.reason,
+        at=policy.by.at_ms,
+        actor=ActorInfo.of(policy.by.actor),
+        in_use=in_use,
+    )
 
 
 def _summary(body: NewPolicy, effect: FailoverEffect) -> str:

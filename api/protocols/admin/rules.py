@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec import UNSET, Meta, UnsetType
 
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.admin.traffic import By, DryRun, Name, Reason, Strict, intent_of
+from artemis.api.protocols.admin.traffic import Name, RuleChange, intent_of
 from artemis.api.protocols.common.bodies import parse_body, to_fields
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
@@ -21,17 +21,6 @@ from artemis.api.service.traffic.rule_history import RELEASE, STAGE
 from artemis.api.service.traffic.rule_plans import CanaryShare, GroupWeight
 
 GROUPS_MAX = 100
-
-
-class RuleChange(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A route rule of a service, with the author and the reason of a change."""
-
-    service_id: Name
-    rule: Annotated[str, Meta(pattern=r"\S", description="Its name.")]
-    reason: Reason
-    by: By
-    dry_run: DryRun = False
-    strict: Strict = UNSET
 
 
 class SetRule(RuleChange, frozen=True, kw_only=True, forbid_unknown_fields=True):

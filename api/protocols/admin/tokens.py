@@ -178,102 +178,99 @@ class Identity(Struct, kw_only=True):
     ] = UNSET
 
 
-class TokenRoutes:
-    """The token handlers. They raise ``HTTPException``."""
+async def list_tokens(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """List all tokens, without their secrets."""
+    found = []
+    async for chunk in slices(deps.layer.tokens.all(), MEDIUM_BATCH_SIZE):
+        found += [to_fields(_describe(deps, token)) for token in chunk]
+    return respond(deps.node, request, {"tokens": found})
 
-    def __init__(self, deps: Dependencies) -> None:
-        self._deps = deps
-        self._tokens = deps.layer.tokens
 
-    async def tokens(self, request: DialectRequest) -> ApiResponse:
-        """List all tokens, without their secrets."""
-        found = []
-        async for chunk in slices(self._tokens.all(), MEDIUM_BATCH_SIZE):
-            found += [to_fields(self._describe(token)) for token in chunk]
-        return respond(self._deps.node, request, {"tokens": found})
+async def whoami(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """Describe the caller. It needs no permission, but credentials that it sends must be valid."""
+    authorizer = deps.layer.authorizer
+    try:
+        principal = authorizer.identify(credentials_of(request.scope))
+    except DENIALS as denial:
+        raise denial_error(denial) from None
+    identity = Identity(
+        access=authorizer.mode,
+        address=principal.address,
+        right="none" if principal.rank == NO_PERMISSION else PERMISSIONS[principal.rank],
+        tokens=[_describe(deps, each.token) for each in principal.policies if each.token is not None],
+    )
+    if principal.subject is not None:
+        identity.subject = principal.subject.name
+        identity.issuer = principal.subject.issuer
+    if claims := authorizer.authenticator.unmatched_claims(principal):
+        identity.claims = [JwtClaim(*each) for each in claims]
+    if principal.expires_at_ms != inf:
+        identity.ends_at = int(principal.expires_at_ms)
+    return respond(deps.node, request, to_fields(identity))
 
-    async def whoami(self, request: DialectRequest) -> ApiResponse:
-        """Describe the caller. It needs no permission, but credentials that it sends must be valid."""
-        authorizer = self._deps.layer.authorizer
-        try:
-            principal = authorizer.identify(credentials_of(request.scope))
-        except DENIALS as denial:
-            raise denial_error(denial) from None
-        identity = Identity(
-            access=authorizer.mode,
-            address=principal.address,
-            right="none" if principal.rank == NO_PERMISSION else PERMISSIONS[principal.rank],
-            tokens=[self._describe(each.token) for each in principal.policies if each.token is not None],
-        )
-        if principal.subject is not None:
-            identity.subject = principal.subject.name
-            identity.issuer = principal.subject.issuer
-        if claims := authorizer.authenticator.unmatched_claims(principal):
-            identity.claims = [JwtClaim(*each) for each in claims]
-        if principal.expires_at_ms != inf:
-            identity.ends_at = int(principal.expires_at_ms)
-        return self._respond(request, identity)
 
-    async def create(self, request: DialectRequest) -> ApiResponse:
-        """Create a token. Replacing one with the same id requires ``force``."""
-        body = await parse_body(request, self._deps.settings, NewToken)
-        call = write_context(self._deps, request)
-        secret, existed = await self._tokens.create(
-            call, body.id, _fields_of(body), certificate=body.certificate, force=body.force
-        )
-        return self._respond(request, CreatedToken(body.id, secret, existed))
+async def create(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """Create a token. Replacing one with the same id requires ``force``."""
+    body = await parse_body(request, deps.settings, NewToken)
+    call = write_context(deps, request)
+    secret, existed = await deps.layer.tokens.create(
+        call, body.id, _fields_of(body), certificate=body.certificate, force=body.force
+    )
+    return respond(deps.node, request, to_fields(CreatedToken(body.id, secret, existed)))
 
-    async def update(self, request: DialectRequest) -> ApiResponse:
-        """Replace the fields of a token that the request has."""
-        body = await parse_body(request, self._deps.settings, TokenUpdate)
-        before, after = await self._tokens.update(
-            write_context(self._deps, request), body.id, _fields_of(body), force=body.force
-        )
-        return self._respond(request, UpdatedToken(self._describe(before), self._describe(after)))
 
-    async def rotate(self, request: DialectRequest) -> ApiResponse:
-        """Give a token a new secret."""
-        body = await parse_body(request, self._deps.settings, TokenRotation)
-        days = None if body.days is UNSET else body.days
-        secret, token = await self._tokens.rotate(write_context(self._deps, request), body.id, body.overlap_ms, days)
-        described = self._describe(token)
-        return self._respond(request, RotatedToken(body.id, secret, described.overlap_ends_at, described.ends_at))
+async def update(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """Replace the fields of a token that the request has."""
+    body = await parse_body(request, deps.settings, TokenUpdate)
+    before, after = await deps.layer.tokens.update(
+        write_context(deps, request), body.id, _fields_of(body), force=body.force
+    )
+    return respond(deps.node, request, to_fields(UpdatedToken(_describe(deps, before), _describe(deps, after))))
 
-    async def delete(self, request: DialectRequest) -> ApiResponse:
-        """Delete a token. A missing token is an error only if its name exists in another case."""
-        body = await parse_body(request, self._deps.settings, TokenName)
-        existed = await self._tokens.delete(write_context(self._deps, request), body.id)
-        return self._respond(request, DeletedToken(existed))
 
-    def _respond(self, request: DialectRequest, body: Struct) -> ApiResponse:
-        return respond(self._deps.node, request, to_fields(body))
+async def rotate(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """Give a token a new secret."""
+    body = await parse_body(request, deps.settings, TokenRotation)
+    days = None if body.days is UNSET else body.days
+    secret, token = await deps.layer.tokens.rotate(write_context(deps, request), body.id, body.overlap_ms, days)
+    described = _describe(deps, token)
+    rotated = RotatedToken(body.id, secret, described.overlap_ends_at, described.ends_at)
+    return respond(deps.node, request, to_fields(rotated))
 
-    def _describe(self, stored: Token) -> AccessToken:
-        token = stored.extended()
-        row = AccessToken(
-            id=token.id,
-            right=token.right,
-            services=list(token.services),
-            ends_at=token.ends_at_ms,
-            used_at=token.used_at_ms or None,
-            certificate=token.is_for_certificate,
-            exact_services=list(token.exact_services) or UNSET,
-            read_services=list(token.read_services) or UNSET,
-            issuer=token.issuer or UNSET,
-            claims=[RequiredClaim(*each) for each in token.claims] or UNSET,
-            created_by=ActorInfo.of(token.created_by),
-            updated_by=ActorInfo.of(token.updated_by),
-            rotated_by=ActorInfo.of(token.rotated_by),
-            created_at=token.created_at_ms or UNSET,
-        )
-        if token.read_keys or token.write_keys or token.locks:
-            row.read_keys = list(token.read_keys)
-            row.write_keys = list(token.write_keys)
-            row.locks = list(token.locks)
-        overlap_ends_ms = max((each.ends_at_ms for each in token.former_secrets), default=0)
-        if overlap_ends_ms > self._deps.layer.clock.now_ms():
-            row.overlap_ends_at = min(overlap_ends_ms, token.ends_at_ms or overlap_ends_ms)
-        return row
+
+async def delete(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """Delete a token. A missing token is an error only if its name exists in another case."""
+    body = await parse_body(request, deps.settings, TokenName)
+    existed = await deps.layer.tokens.delete(write_context(deps, request), body.id)
+    return respond(deps.node, request, to_fields(DeletedToken(existed)))
+
+
+def _describe(deps: Dependencies, stored: Token) -> AccessToken:
+    token = stored.extended()
+    row = AccessToken(
+        id=token.id,
+        right=token.right,
+        services=list(token.services),
+        ends_at=token.ends_at_ms,
+        used_at=token.used_at_ms or None,
+        certificate=token.is_for_certificate,
+        exact_services=list(token.exact_services) or UNSET,
+        read_services=list(token.read_services) or UNSET,
+        issuer=token.issuer or UNSET,
+        claims=[RequiredClaim(*each) for each in token.claims] or UNSET,
+        created_by=ActorInfo.of(token.created_by),
+        updated_by=ActorInfo.of(token.updated_by),
+        rotated_by=ActorInfo.of(token.rotated_by),
+        created_at=token.created_at_ms or UNSET,
+    )
+    if token.read_keys or token.write_keys or token.locks:
+        row.read_keys = list(token.read_keys)
+        row.write_keys = list(token.write_keys)
+        row.locks = list(token.locks)
+    overlap_ends_ms = max((each.ends_at_ms for each in token.former_secrets), default=0)
+    if overlap_ends_ms > deps.layer.clock.now_ms():
+        row.overlap_ends_at = min(overlap_ends_ms, token.ends_at_ms or overlap_ends_ms)
+    return row
 
 
 def _fields_of(body: NewToken | TokenUpdate) -> TokenFields:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from http import HTTPStatus
 from itertools import islice
-from typing import Annotated, Protocol, TypeVar
+from typing import Annotated, TypeVar
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -98,20 +98,17 @@ class ServiceGroup(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     region_id: Region = UNSET
 
 
-class TrafficChange(Protocol):
-    """The fields that every change of traffic has.
+# ``RuleChange`` and ``BringBack`` have no common base class, because inheriting would reorder the fields and so change
+# each request's idempotency key.
+class RuleChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A route rule of a service, with the author and the reason of a change."""
 
-    This is not a base class, because inheriting would reorder the fields and so change each request's idempotency key.
-    """
-
-    @property
-    def reason(self) -> str: ...
-    @property
-    def by(self) -> str: ...
-    @property
-    def dry_run(self) -> bool: ...
-    @property
-    def strict(self) -> bool | UnsetType: ...
+    service_id: Name
+    rule: Annotated[str, Meta(pattern=r"\S", description="Its name.")]
+    reason: Reason
+    by: By
+    dry_run: DryRun = False
+    strict: Strict = UNSET
 
 
 class BringBack(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -136,7 +133,7 @@ class PullOut(BringBack, frozen=True, kw_only=True, forbid_unknown_fields=True):
             Meta(
                 ge=0,
                 description="When the pull-out expires, in milliseconds since 1970-01-01 UTC.",
-                extra_json_schema={"format": "int64"},
+                extra_json_schema=schemas.INT64,
             ),
         ]
         | UnsetType
@@ -148,7 +145,7 @@ class PullOut(BringBack, frozen=True, kw_only=True, forbid_unknown_fields=True):
                 ge=1,
                 le=UNTIL_MS_MAX,
                 description="Instead of `until`: how long the pull-out lasts. It needs no clock on the client.",
-                extra_json_schema={"format": "int64"},
+                extra_json_schema=schemas.INT64,
             ),
         ]
         | UnsetType
@@ -156,149 +153,146 @@ class PullOut(BringBack, frozen=True, kw_only=True, forbid_unknown_fields=True):
     min_available: MinAvailable = UNSET
 
 
-class TrafficRoutes:
-    """The traffic handlers. They raise ``HTTPException`` for malformed requests."""
-
-    def __init__(self, deps: Dependencies) -> None:
-        self._deps = deps
-        self._traffic = deps.layer.traffic
-
-    async def pull_out(self, request: DialectRequest) -> ApiResponse:
-        """Take a target out of traffic."""
-        body = await parse_body(request, self._deps.settings, PullOut)
-        duration_ms = None if body.duration_ms is UNSET else body.duration_ms
-        if body.until is not UNSET:
-            if duration_ms is not None:
-                raise bad_request("body: must have either until or duration_ms, not both")
-            try:
-                duration_ms = self._traffic.duration_until(body.until)
-            except InvalidInput as exc:
-                raise bad_request(exc.message) from exc
-        minimum = None if body.min_available is UNSET else body.min_available
+async def pull_out(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """Take a target out of traffic."""
+    body = await parse_body(request, deps.settings, PullOut)
+    duration_ms = None if body.duration_ms is UNSET else body.duration_ms
+    if body.until is not UNSET:
+        if duration_ms is not None:
+            raise bad_request("body: must have either until or duration_ms, not both")
         try:
-            return await self._change(request, body, out=True, duration_ms=duration_ms, min_available=minimum)
-        except BelowMinimum as exc:
-            return self._below_minimum_response(request, exc)
+            duration_ms = deps.layer.traffic.duration_until(body.until)
+        except InvalidInput as exc:
+            raise bad_request(exc.message) from exc
+    minimum = None if body.min_available is UNSET else body.min_available
+    try:
+        return await _change(deps, request, body, out=True, duration_ms=duration_ms, min_available=minimum)
+    except BelowMinimum as exc:
+        return _below_minimum_response(deps, request, exc)
 
-    async def bring_back(self, request: DialectRequest) -> ApiResponse:
-        """End the author's own pull-out of a target or, if there is none, all its pull-outs."""
-        return await self._change(request, await parse_body(request, self._deps.settings, BringBack), out=False)
 
-    async def traffic(self, request: DialectRequest) -> ApiResponse:
-        """List one page of the pull-outs, the newest first, and of the route rules, with their totals."""
-        given = read_parameters(request.query, ("service", "rules", "cursor", "limit", *READ_PARAMETERS))
-        service_id = canonical(given.get("service"))
-        limit = read_number(given, "limit", ROWS_MAX, range(1, ROWS_MAX + 1))
-        out_left, last_rule_id = _parse_cursor(given["cursor"]) if "cursor" in given else (None, 0)
-        with_rules = read_flag(given, "rules", default=True)
-        scope = self._deps.layer.discovery.read_scope(request.principal, service_id)
+async def bring_back(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """End the author's own pull-out of a target or, if there is none, all its pull-outs."""
+    return await _change(deps, request, await parse_body(request, deps.settings, BringBack), out=False)
 
-        read = await wait_for_read(self._deps, request)
-        all_out = await self._traffic.pull_outs(service_id, scope)
-        all_rules = self._deps.layer.rules.rules(service_id, scope) if with_rules else []
-        # The cursor counts pull-outs from the oldest one. So new ones do not move it, and a bring-back between two
-        # pages can only repeat a row, never skip one.
-        out = all_out[:out_left]
-        rules = [rule for rule in all_rules if rule.id > last_rule_id]
-        newest, first = list(_first_page(reversed(out), limit)), list(_first_page(rules, limit))
-        is_truncated = len(newest) < len(out) or len(first) < len(rules)
-        cursor = f"{len(out) - len(newest)}-{first[-1].id if first else last_rule_id}"
-        fields: Fields = {
-            "out": list(map(self._pull_out_fields, newest)),
-            "outTotal": len(all_out),
-            "rules": list(map(to_fields, await self._deps.layer.rules.shares(first))),
-            "rulesTotal": len(all_rules),
-            "truncated": is_truncated,
-            # Not "next": released commands follow that field wherever they find it, and would print other rows.
-            **({"cursor": cursor} if is_truncated else {}),
-            "homeRegions": self._traffic.home_regions(),
-        }
-        return report(request, read, fields)
 
-    async def _change(
-        self,
-        request: DialectRequest,
-        body: BringBack,
-        *,
-        out: bool,
-        duration_ms: int | None = None,
-        min_available: int | None = None,
-    ) -> ApiResponse:
-        target = self._target(body)
-        call, intent = intent_of(self._deps, request, body, "pull-out" if out else "bring-back", "create")
-        names_region = body.machine is UNSET or body.machine.region_id is not UNSET
-        effect = await self._traffic.change(
-            call,
-            target,
-            intent,
-            out=out,
-            names_region=names_region,
-            duration_ms=duration_ms,
-            min_available=min_available,
+async def list_traffic(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """List one page of the pull-outs, the newest first, and of the route rules, with their totals."""
+    given = read_parameters(request.query, ("service", "rules", "cursor", "limit", *READ_PARAMETERS))
+    service_id = canonical(given.get("service"))
+    limit = read_number(given, "limit", ROWS_MAX, range(1, ROWS_MAX + 1))
+    out_left, last_rule_id = _parse_cursor(given["cursor"]) if "cursor" in given else (None, 0)
+    with_rules = read_flag(given, "rules", default=True)
+    scope = deps.layer.discovery.read_scope(request.principal, service_id)
+
+    read = await wait_for_read(deps, request)
+    all_out = await deps.layer.traffic.pull_outs(service_id, scope)
+    all_rules = deps.layer.rules.rules(service_id, scope) if with_rules else []
+    # The cursor counts pull-outs from the oldest one. So new ones do not move it, and a bring-back between two
+    # pages can only repeat a row, never skip one.
+    out = all_out[:out_left]
+    rules = [rule for rule in all_rules if rule.id > last_rule_id]
+    newest, first = list(_first_page(reversed(out), limit)), list(_first_page(rules, limit))
+    is_truncated = len(newest) < len(out) or len(first) < len(rules)
+    cursor = f"{len(out) - len(newest)}-{first[-1].id if first else last_rule_id}"
+    fields: Fields = {
+        "out": [_pull_out_fields(deps, each) for each in newest],
+        "outTotal": len(all_out),
+        "rules": list(map(to_fields, await deps.layer.rules.shares(first))),
+        "rulesTotal": len(all_rules),
+        "truncated": is_truncated,
+        # Not "next": released commands follow that field wherever they find it, and would print other rows.
+        **({"cursor": cursor} if is_truncated else {}),
+        "homeRegions": deps.layer.traffic.home_regions(),
+    }
+    return report(request, read, fields)
+
+
+async def _change(
+    deps: Dependencies,
+    request: DialectRequest,
+    body: BringBack,
+    *,
+    out: bool,
+    duration_ms: int | None = None,
+    min_available: int | None = None,
+) -> ApiResponse:
+    target = _target(deps, body)
+    call, intent = intent_of(deps, request, body, "pull-out" if out else "bring-back", "create")
+    names_region = body.machine is UNSET or body.machine.region_id is not UNSET
+    effect = await deps.layer.traffic.change(
+        call,
+        target,
+        intent,
+        out=out,
+        names_region=names_region,
+        duration_ms=duration_ms,
+        min_available=min_available,
+    )
+    return respond(deps.node, request, to_fields(effect), "linearizable")
+
+
+def _below_minimum_response(deps: Dependencies, request: DialectRequest, error: BelowMinimum) -> ApiResponse:
+    """Respond with HTTP 409, even in the API dialects that report errors with status 200.
+
+    Otherwise a script that checks only the status would go on to stop the instances.
+    """
+    layer = deps.layer
+    status = HTTPStatus.CONFLICT
+    fault = schemas.BelowMinimumFault(
+        timestamp=layer.clock.now_ms(),
+        status=int(status),
+        error=status.phrase,
+        message=error.message,
+        path=request.scope["path"],
+        code="below-minimum",
+        remaining=error.remaining,
+    )
+    body = msgspec.json.encode(fault)
+    node_status = deps.node.status()
+    return ApiResponse(body, "condition-failed", node_status, layer.catalog.revision, None, NOT_APPLIED, status)
+
+
+def _target(deps: Dependencies, body: BringBack) -> Target:
+    named = [each for each in (body.instance, body.machine, body.zone, body.group) if each is not UNSET]
+    if len(named) != 1:
+        raise bad_request(f"body: must have exactly one of instance, machine, zone, group, not {len(named)}")
+    target = named[0]
+    region_id = target.region_id
+    if region_id is UNSET:
+        imported_from = deps.layer.traffic.imported_from(getattr(target, "service_id", None) or "")
+        region_id = imported_from or deps.settings.region_id
+    match target:
+        case Machine():
+            return Target("server", region_id, name=target.ip)
+        case OneInstance():
+            return Target("instance", region_id, target.service_id, name=target.instance_id)
+        case ServiceZone():
+            if (target.service_id is UNSET) != (target.all_services is True):
+                raise bad_request("zone: must have either service_id, or all_services set to true")
+            return Target("zone", region_id, "" if target.service_id is UNSET else target.service_id, target.zone_id)
+        case ServiceGroup():
+            return Target("group", region_id, target.service_id, target.zone_id, target.group_id)
+
+
+def _pull_out_fields(deps: Dependencies, stored: Operations) -> Fields:
+    offset_ms = deps.layer.clock.offset_ms()
+    orders = [
+        schemas.Order(
+            operation=None if each.name == PULL_OUT else each.name,
+            by=each.by.operator_id or None,
+            reason=each.by.reason,
+            at=each.by.at_ms,
+            actor=ActorInfo.of(each.by.actor),
+            until=None if each.until_ms is None else each.until_ms + offset_ms,
         )
-        return respond(self._deps.node, request, to_fields(effect), "linearizable")
-
-    def _below_minimum_response(self, request: DialectRequest, error: BelowMinimum) -> ApiResponse:
-        """Respond with HTTP 409, even in the API dialects that report errors with status 200.
-
-        Otherwise a script that checks only the status would go on to stop the instances.
-        """
-        layer = self._deps.layer
-        status = HTTPStatus.CONFLICT
-        fault = schemas.BelowMinimumFault(
-            timestamp=layer.clock.now_ms(),
-            status=int(status),
-            error=status.phrase,
-            message=error.message,
-            path=request.scope["path"],
-            code="below-minimum",
-            remaining=error.remaining,
-        )
-        body = msgspec.json.encode(fault)
-        node_status = self._deps.node.status()
-        return ApiResponse(body, "condition-failed", node_status, layer.catalog.revision, None, NOT_APPLIED, status)
-
-    def _target(self, body: BringBack) -> Target:
-        named = [each for each in (body.instance, body.machine, body.zone, body.group) if each is not UNSET]
-        if len(named) != 1:
-            raise bad_request(f"body: must have exactly one of instance, machine, zone, group, not {len(named)}")
-        target = named[0]
-        region_id = target.region_id
-        if region_id is UNSET:
-            imported_from = self._traffic.imported_from(getattr(target, "service_id", None) or "")
-            region_id = imported_from or self._deps.settings.region_id
-        match target:
-            case Machine():
-                return Target("server", region_id, name=target.ip)
-            case OneInstance():
-                return Target("instance", region_id, target.service_id, name=target.instance_id)
-            case ServiceZone():
-                if (target.service_id is UNSET) != (target.all_services is True):
-                    raise bad_request("zone: must have either service_id, or all_services set to true")
-                return Target(
-                    "zone", region_id, "" if target.service_id is UNSET else target.service_id, target.zone_id
-                )
-            case ServiceGroup():
-                return Target("group", region_id, target.service_id, target.zone_id, target.group_id)
-
-    def _pull_out_fields(self, stored: Operations) -> Fields:
-        offset_ms = self._deps.layer.clock.offset_ms()
-        orders = [
-            schemas.Order(
-                operation=None if each.name == PULL_OUT else each.name,
-                by=each.by.operator_id or None,
-                reason=each.by.reason,
-                at=each.by.at_ms,
-                actor=ActorInfo.of(each.by.actor),
-                until=None if each.until_ms is None else each.until_ms + offset_ms,
-            )
-            for each in stored.operations
-        ]
-        return to_fields(schemas.OutOfTraffic(**asdict(target_fields(stored.target)), orders=orders))
+        for each in stored.operations
+    ]
+    return to_fields(schemas.OutOfTraffic(**asdict(target_fields(stored.target)), orders=orders))
 
 
 def intent_of(
-    deps: Dependencies, request: DialectRequest, body: TrafficChange, action: str, label: str
+    deps: Dependencies, request: DialectRequest, body: BringBack | RuleChange, action: str, label: str
 ) -> tuple[CallContext, Intent]:
     """Build the call context and the options of a traffic change. ``label`` names it in the operation log."""
     request.audit_fields = lambda: msgspec.to_builtins(body)

@@ -9,18 +9,28 @@ from starlette.routing import BaseRoute
 
 from artemis.api.http.responses import ApiResponse
 from artemis.api.http.routing import GET, POST, Handler
-from artemis.api.protocols.admin import apply, history, hosts, issuers, losses, mirror, reports, rules, teams
+from artemis.api.protocols.admin import (
+    apply,
+    failover,
+    history,
+    hosts,
+    issuers,
+    losses,
+    mirror,
+    reports,
+    rules,
+    teams,
+    tokens,
+    traffic,
+)
 from artemis.api.protocols.admin.backups import BackupRoute
 from artemis.api.protocols.admin.checks import CheckRoutes
 from artemis.api.protocols.admin.export import get_export
-from artemis.api.protocols.admin.failover import FailoverRoutes
 from artemis.api.protocols.admin.member_queries import QueryRouter
 from artemis.api.protocols.admin.members import change_members
 from artemis.api.protocols.admin.readers import ReaderList
 from artemis.api.protocols.admin.regions import RegionRoutes
 from artemis.api.protocols.admin.status import NodeRoutes
-from artemis.api.protocols.admin.tokens import TokenRoutes
-from artemis.api.protocols.admin.traffic import TrafficRoutes
 from artemis.api.protocols.admin.watchers import WatcherList
 from artemis.api.protocols.common.responses import http_error
 from artemis.api.protocols.common.routing import BARE, RouteSpec, api_mounts
@@ -52,13 +62,12 @@ def admin_write(path: str, handler: Handler, operation: Operation) -> RouteSpec:
 
 def routes(components: Components) -> Iterator[BaseRoute]:
     deps = components.deps
-    traffic, tokens = TrafficRoutes(deps), TokenRoutes(deps)
     checks = CheckRoutes(deps, components.deployment)
     backup = BackupRoute(deps, str(components.deployment.place["appId"] or ""))
-    regions, failover = RegionRoutes(deps, components.deployment), FailoverRoutes(deps)
+    regions = RegionRoutes(deps, components.deployment)
     specs = (
-        route(POST, "/pull-out", traffic.pull_out, operations.PULL_OUT),
-        route(POST, "/bring-back", traffic.bring_back, operations.BRING_BACK),
+        route(POST, "/pull-out", partial(traffic.pull_out, deps), operations.PULL_OUT),
+        route(POST, "/bring-back", partial(traffic.bring_back, deps), operations.BRING_BACK),
         route(POST, "/release", partial(rules.release, deps), operations.RELEASE_RULE),
         route(POST, "/rules/set", partial(rules.set_rule, deps), operations.SET_RULE),
         route(POST, "/rules/promote", partial(rules.promote, deps), operations.PROMOTE_GROUP),
@@ -75,18 +84,18 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         route(POST, "/lost-services/dismiss", partial(losses.dismiss, deps), operations.DISMISS_LOSSES),
         route(GET, "/mirror/instances", partial(mirror.instances, deps), operations.MIRROR_READ),
         route(POST, "/mirror/write", partial(mirror.write, deps), operations.MIRROR_WRITE),
-        route(GET, "/traffic", traffic.traffic, operations.GET_TRAFFIC),
+        route(GET, "/traffic", partial(traffic.list_traffic, deps), operations.GET_TRAFFIC),
         route(GET, "/checks", checks.checks, operations.LIST_CHECKS),
         route(POST, "/checks/report", checks.report, operations.REPORT_CHECK, response="heartbeat"),
         route(POST, "/checks/run", checks.run, operations.RUN_CHECKS),
         admin_write("/members/change", partial(change_members, deps), operations.CHANGE_MEMBERS),
         route(GET, "/snapshot", backup.get, operations.BACK_UP),
-        route(GET, "/tokens", tokens.tokens, operations.LIST_TOKENS),
-        admin_write("/tokens/create", tokens.create, operations.CREATE_TOKEN),
-        admin_write("/tokens/delete", tokens.delete, operations.DELETE_TOKEN),
-        admin_write("/tokens/update", tokens.update, operations.UPDATE_TOKEN),
-        admin_write("/tokens/rotate", tokens.rotate, operations.ROTATE_TOKEN),
-        route(GET, "/whoami", tokens.whoami, operations.WHOAMI),
+        route(GET, "/tokens", partial(tokens.list_tokens, deps), operations.LIST_TOKENS),
+        admin_write("/tokens/create", partial(tokens.create, deps), operations.CREATE_TOKEN),
+        admin_write("/tokens/delete", partial(tokens.delete, deps), operations.DELETE_TOKEN),
+        admin_write("/tokens/update", partial(tokens.update, deps), operations.UPDATE_TOKEN),
+        admin_write("/tokens/rotate", partial(tokens.rotate, deps), operations.ROTATE_TOKEN),
+        route(GET, "/whoami", partial(tokens.whoami, deps), operations.WHOAMI),
         route(GET, "/issuers", partial(issuers.list_issuers, deps), operations.LIST_ISSUERS),
         admin_write("/issuers/add", partial(issuers.add_issuer, deps), operations.ADD_ISSUER),
         admin_write("/issuers/remove", partial(issuers.remove_issuer, deps), operations.REMOVE_ISSUER),
@@ -103,8 +112,8 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         admin_write("/regions/unexport", regions.unexport, operations.UNEXPORT_REGION),
         admin_write("/regions/import", regions.import_region, operations.IMPORT_REGION),
         admin_write("/regions/remove", regions.remove, operations.REMOVE_REGION),
-        route(GET, "/failover", failover.policies, operations.LIST_FAILOVER),
-        route(POST, "/failover", failover.set_policy, operations.SET_FAILOVER),
+        route(GET, "/failover", partial(failover.policies, deps), operations.LIST_FAILOVER),
+        route(POST, "/failover", partial(failover.set_policy, deps), operations.SET_FAILOVER),
         route(POST, "/apply", partial(apply.apply, deps), operations.APPLY),
         route(GET, "/apply/definitions", partial(apply.definitions, deps), operations.LIST_DEFINITIONS),
     )

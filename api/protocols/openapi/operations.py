@@ -15,8 +15,8 @@ from artemis.api.protocols.admin import schemas as admin
 from artemis.api.protocols.admin.checks import RunChecks, TtlReport
 from artemis.api.protocols.admin.losses import Dismissal
 from artemis.api.protocols.admin.members import ChangeMember
-from artemis.api.protocols.admin.rules import PromoteGroup, RollBackRule, RuleChange, SetRule
-from artemis.api.protocols.admin.traffic import BringBack, PullOut
+from artemis.api.protocols.admin.rules import PromoteGroup, RollBackRule, SetRule
+from artemis.api.protocols.admin.traffic import BringBack, PullOut, RuleChange
 from artemis.api.protocols.openapi import schemas
 from artemis.api.protocols.openapi.schemas import described, response, response_of
 from artemis.api.service.consul.declarations import DeclaredHost
