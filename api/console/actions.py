@@ -132,7 +132,6 @@ async def _regions_to_choose(api: ApiClient, query: Form) -> list[str]:
 
 async def perform_action(api: ApiClient, action: str, form: Form) -> str | FormResponse:
     """Perform a confirmed action and return the URL of the page that shows its result, or else a newer preview."""
-    api.require_current()
     preview = await preview_action(api, action, form)
     if (outdated := if_outdated(preview, form)) is not None:
         return outdated

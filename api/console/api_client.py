@@ -141,8 +141,7 @@ class ApiClient:
         await pause()  # let other tasks run, since building the response may have blocked the event loop
         if response_headers.get(b"x-artemis-outcome") == b"not-applied":
             self.may_have_written = False
-        document = orjson.loads(b"".join(parts))
-        content: Row = document if isinstance(document, dict) else {"found": document}
+        content: Row = orjson.loads(b"".join(parts))
         if status != HTTPStatus.OK:
             raise ConsoleError(status, content.get("message") or f"{path}: HTTP {status}")
         outcome = content.get("response_status") or content.get("responseStatus") or {}

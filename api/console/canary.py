@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from http import HTTPStatus
 
@@ -13,6 +13,7 @@ from artemis.api.console.forms import (
     Form,
     FormPage,
     FormResponse,
+    ShowForm,
     author_of,
     fingerprint,
     if_outdated,
@@ -45,17 +46,9 @@ async def canary(api: ApiClient, query: Form) -> PageContent:
     return PageContent(fields, command_line("canary set", service, group, percent, options=_options(query)))
 
 
-async def _submit_canary(api: ApiClient, form: Form) -> str | FormResponse:
-    api.require_current()
-    request, preview = _share_request(form), await canary(api, form)
-    if "problem" in preview.fields:
-        return FormResponse(HTTPStatus.BAD_REQUEST, preview)
-    return await _commit(api, "rules/set", request, preview, form, done="canary")
-
-
 async def promote(api: ApiClient, query: Form) -> PageContent:
     """Preview the end of a rollout, which gives a group all requests."""
-    request = {**_group_request(query), **_force(query)}
+    request = _promotion_request(query)
     try:
         fields = await _preview(api, "rules/promote", request)
     except ConsoleError as error:
@@ -66,25 +59,11 @@ async def promote(api: ApiClient, query: Form) -> PageContent:
     return PageContent(fields, command)
 
 
-async def _submit_promotion(api: ApiClient, form: Form) -> str | FormResponse:
-    api.require_current()
-    preview = await promote(api, form)
-    if "problem" in preview.fields:
-        return FormResponse(HTTPStatus.BAD_REQUEST, preview)
-    return await _commit(api, "rules/promote", {**_group_request(form), **_force(form)}, preview, form, done="promote")
-
-
 async def roll_back(api: ApiClient, query: Form) -> PageContent:
     """Preview a rollback, which removes a group's share of the traffic and drains its instances."""
     request = _group_request(query)
     command = command_line("canary rollback", request["service_id"], request["group_id"], options=[REASON])
     return PageContent(await _preview(api, "rules/rollback", request), command)
-
-
-async def _submit_rollback(api: ApiClient, form: Form) -> str | FormResponse:
-    api.require_current()
-    preview = await roll_back(api, form)
-    return await _commit(api, "rules/rollback", _group_request(form), preview, form, done="roll-back")
 
 
 async def delete_rule(api: ApiClient, query: Form) -> PageContent:
@@ -94,18 +73,16 @@ async def delete_rule(api: ApiClient, query: Form) -> PageContent:
     return PageContent(await _preview(api, "rules/delete", request), command)
 
 
-async def _submit_delete(api: ApiClient, form: Form) -> str | FormResponse:
-    api.require_current()
-    preview = await delete_rule(api, form)
-    return await _commit(api, "rules/delete", _rule_request(form), preview, form, done="delete-rule")
-
-
 def _rule_request(form: Form) -> Row:
     return {"service_id": required_field(form, "service"), "rule": CANARY}
 
 
 def _group_request(form: Form) -> Row:
     return {**_rule_request(form), "group_id": required_field(form, "group")}
+
+
+def _promotion_request(form: Form) -> Row:
+    return {**_group_request(form), **_force(form)}
 
 
 def _force(form: Form) -> Row:
@@ -143,28 +120,40 @@ async def _preview(api: ApiClient, path: str, request: Row) -> Row:
     }
 
 
-async def _commit(
-    api: ApiClient, path: str, request: Row, preview: PageContent, form: Form, *, done: str
-) -> str | FormResponse:
-    """Make a change if the form confirms the current ``preview``, and return the URL of the service's page.
+def _rule_form(show: ShowForm, path: str, request_of: Callable[[Form], Row], action: str) -> FormPage:
+    """A form whose change is previewed by ``show``, and made by sending ``request_of(form)`` to ``/api/<path>``."""
 
-    If the form confirms an outdated preview, change nothing and return the current preview instead.
-    """
-    if (outdated := if_outdated(preview, form)) is not None:
-        return outdated
-    require_typed_name(preview, form)
-    result = await api.write(path, {**request, **author_of(form)})
-    codes = {warning["code"] for warning in result.content["warnings"]}
+    async def submit(api: ApiClient, form: Form) -> str | FormResponse:
+        """Make the change if the form confirms the current preview, and return the URL of the service's page.
+
+        If the form confirms an outdated preview, change nothing and return the current preview instead.
+        """
+        request, preview = request_of(form), await show(api, form)
+        if "problem" in preview.fields:
+            return FormResponse(HTTPStatus.BAD_REQUEST, preview)
+        if (outdated := if_outdated(preview, form)) is not None:
+            return outdated
+        require_typed_name(preview, form)
+        result = await api.write(path, {**request, **author_of(form)})
+        done = _result_code(action, result.content)
+        return build_url("service", id=request["service_id"], seen=result.revision, done=done)
+
+    return FormPage(show, submit)
+
+
+def _result_code(action: str, effect: Row) -> str:
+    """The key of the message that is shown after ``action``."""
+    codes = {warning["code"] for warning in effect["warnings"]}
     if "none-available" in codes:
-        done = "canary-none-available"
-    elif done in ("canary", "promote") and codes & {"empty-group", "no-match"}:
-        done = "canary-empty"
-    return build_url("service", id=request["service_id"], seen=result.revision, done=done)
+        return "canary-none-available"
+    if action in ("canary", "promote") and codes & {"empty-group", "no-match"}:
+        return "canary-empty"
+    return action
 
 
 FORMS: Mapping[str, FormPage] = {
-    "canary": FormPage(canary, _submit_canary),
-    "promote": FormPage(promote, _submit_promotion),
-    "roll-back": FormPage(roll_back, _submit_rollback),
-    "delete-rule": FormPage(delete_rule, _submit_delete),
+    "canary": _rule_form(canary, "rules/set", _share_request, "canary"),
+    "promote": _rule_form(promote, "rules/promote", _promotion_request, "promote"),
+    "roll-back": _rule_form(roll_back, "rules/rollback", _group_request, "roll-back"),
+    "delete-rule": _rule_form(delete_rule, "rules/delete", _rule_request, "delete-rule"),
 }

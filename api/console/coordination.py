@@ -59,7 +59,6 @@ async def release_lock(api: ApiClient, query: Form) -> PageContent:
 
 
 async def _submit_release(api: ApiClient, form: Form) -> str | FormResponse:
-    api.require_current()
     preview = await release_lock(api, form)
     if preview.fields["entry"] is None:
         return build_url("keys", key=form["key"], done="unchanged")
@@ -184,7 +183,6 @@ async def delete_key(api: ApiClient, query: Form) -> PageContent:
 
 async def _submit_delete(api: ApiClient, form: Form) -> str:
     key, revision = required_field(form, "key"), number_field(form, "revision")
-    api.require_current()
     entry = await _entry(api, key)
     if entry is not None and entry["revision"] == revision and "lock_index" in entry and "force" not in form:
         raise ConsoleError(HTTPStatus.BAD_REQUEST, "Nothing was changed. Select Force to confirm.")

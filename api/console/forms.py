@@ -21,6 +21,7 @@ from artemis.api.console.api_client import ApiClient, ConsoleError, Row
 from artemis.api.console.content import PageContent
 
 Form = Mapping[str, str]
+ShowForm = Callable[[ApiClient, Form], Awaitable[PageContent]]
 
 REASON = "--reason=TEXT"
 
@@ -45,10 +46,10 @@ class FormPage(NamedTuple):
     The form's template has the same name as the ``show`` function.
     """
 
-    show: Callable[[ApiClient, Form], Awaitable[PageContent]]
+    show: ShowForm
     submit: Callable[[ApiClient, Form], Awaitable[str | FormResponse]]
     """Returns the URL of the page with the result, or the page itself."""
-    resume: Callable[[ApiClient, Form], Awaitable[PageContent]] | None = None
+    resume: ShowForm | None = None
     """Shows a draft again, if ``show`` cannot."""
 
 

@@ -60,7 +60,6 @@ async def state_at(api: ApiClient, key: str, revision: int) -> Row:
 async def _submit_restore(api: ApiClient, form: Form) -> str:
     key, revision, seen = required_field(form, "key"), number_field(form, "restore"), number_field(form, "current")
     changed = ConsoleError(HTTPStatus.CONFLICT, "Nothing was restored: the key has changed since you opened this page.")
-    api.require_current()  # a stale read could bring back a purged value
     page = (await key_version(api, form)).fields
     if seen != (page["current"]["revision"] if page["current"] else 0):
         raise changed

@@ -346,6 +346,8 @@ class Console:
         # Read the report before the action: a viewer who replaces their own token cannot read it afterwards, but must
         # still get the page with the new secret.
         report = await _report(api, name)
+        # A change must not be based on a stale read. A restore, for example, could bring back a purged value.
+        api.require_current()
         result = await (FORMS[name].submit(api, form) if name in FORMS else perform_action(api, name, form))
         if not isinstance(result, FormResponse):
             return RedirectResponse(result, HTTPStatus.SEE_OTHER, HEADERS)

@@ -50,7 +50,6 @@ async def new_token(api: ApiClient, _: Form) -> PageContent:
 
 
 async def _submit_new(api: ApiClient, form: Form) -> FormResponse:
-    api.require_current()
     request = _token_request(form)
     if (taken := (await _all_tokens(api)).get(request["id"])) is not None:
         # The choice to replace names one token, not its name. So sending it again, as reloading the result does, cannot
@@ -118,7 +117,6 @@ async def revoke_token(api: ApiClient, query: Form) -> PageContent:
 
 
 async def _submit_revoke(api: ApiClient, form: Form) -> str | FormResponse:
-    api.require_current()
     preview = await revoke_token(api, form)
     if preview.fields["token"] is None:
         return build_url("tokens", done="unchanged")
