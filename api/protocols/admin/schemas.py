@@ -71,14 +71,19 @@ class HistoryGap(Struct):
     until: Millis
 
 
-class BelowMinimumFault(Struct, kw_only=True):
-    """A pull-out would leave fewer available instances than `min_available`. Nothing was changed."""
+class Fault(Struct):
+    """A request that is invalid or not allowed. The message names the invalid part and what is allowed."""
 
     timestamp: Millis
     status: int
     error: str
     message: str
     path: str
+
+
+class BelowMinimumFault(Fault, kw_only=True):
+    """A pull-out would leave fewer available instances than `min_available`. Nothing was changed."""
+
     code: Literal["below-minimum"]
     remaining: Annotated[
         dict[str, int], Meta(description="At most 100 services, each with the available instances that it would keep.")

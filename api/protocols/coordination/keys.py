@@ -112,14 +112,9 @@ def _condition(sent: schemas.TransactionCondition, path: str) -> KeyCondition:
     raise bad_request(f"{path}: must have either key and revision, or lock and token")
 
 
-def _forbidden_fields(op: str) -> tuple[str, ...]:
-    if op == "put":
-        return ("prefix",)
-    return ("value", "flags", "session")
-
-
 def _operation(sent: schemas.TransactionOperation, path: str) -> KeyOperation:
-    for field in _forbidden_fields(sent.op):
+    forbidden = ("prefix",) if sent.op == "put" else ("value", "flags", "session")
+    for field in forbidden:
         if getattr(sent, field) is not None:
             raise bad_request(f"{path}{field}: is not a field of {sent.op}")
     if sent.op == "delete":

@@ -21,9 +21,9 @@ from artemis.api.common.integers import INT64_MAX
 from artemis.api.config.settings import CONSISTENCIES
 from artemis.api.http.options import REQUEST_ID_CHARACTERS_MAX
 from artemis.api.http.routing import ApiRoute, walk
+from artemis.api.protocols.admin.schemas import Fault
 from artemis.api.protocols.openapi import coordination, export
 from artemis.api.protocols.openapi.operations import OPERATIONS, DocumentedOperation, Example
-from artemis.api.protocols.openapi.schemas import Fault
 from artemis.api.service.history.chart import PERIODS
 from artemis.api.service.reports.inventory import INSTANCE_COLUMNS, ROWS_MAX, SERVICE_COLUMNS, Health
 from artemis.api.service.reports.machines import MACHINE_COLUMNS

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from artemis.api.jobs.imports import wire
 from artemis.api.protocols.admin.export import WAIT_MS, WAIT_MS_MAX
-from artemis.api.protocols.openapi.schemas import Fault
+from artemis.api.protocols.admin.schemas import Fault
 
 OPERATION_ID = "readExport"
 SCHEMAS = frozenset({wire.Head, wire.Chunk, wire.Resync})

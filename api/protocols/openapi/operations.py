@@ -8,7 +8,7 @@ Each route's ``Operation.openapi`` is the ``name`` of an entry here. The entry g
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import NamedTuple, get_type_hints
 
 from artemis.api.protocols.admin import failover, hosts, issuers, regions, teams, tokens
 from artemis.api.protocols.admin import schemas as admin
@@ -93,7 +93,7 @@ _PUBLIC_KEY = {"kty": "OKP", "crv": "Ed25519", "kid": "1", "x": "lniiSVNXa0tqNjc
 _EU = {"region": "eu", "urls": ["https://n1.eu.test:8080"]}
 _COPY = {"name": "eu", "state": "current", "age_ms": 500, "revision": 1, "instances": 1, "instances_max": 100_000}
 _POLICY = {"service_id": "orders", "regions": ["eu"], "min_up": 2, "by": "ann", "reason": "second site"}
-_DEGRADED = schemas.described(str, "Why the member's history database was not used, or lacks the latest events.")
+_DEGRADED = described(str, "Why the member's history database was not used, or lacks the latest events.")
 _READ = ("x-artemis-consistency", "x-artemis-min-revision", "x-artemis-max-stale-ms", "x-artemis-timeout-ms")
 _READ_INSTANCES = (*_READ, "x-artemis-instance-revisions", "rule")
 _WRITE = ("x-artemis-request-id", "x-artemis-timeout-ms")
@@ -290,11 +290,11 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 "The newest events first. All changes since `complete_since` are known.",
                 complete_since=admin.Millis,
                 events=list[schemas.Event],
-                older=schemas.described(str, "The `before` of the next page. Absent on the last page."),
+                older=described(str, "The `before` of the next page. Absent on the last page."),
                 truncated=admin.Truncated,
                 gaps=list[admin.HistoryGap],
                 degraded=_DEGRADED,
-                not_permitted=schemas.described(list[str], "The parts of `include` that the caller may not read."),
+                not_permitted=described(list[str], "The parts of `include` that the caller may not read."),
             ),
             {
                 "complete_since": 0,
@@ -335,11 +335,11 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             response(
                 "Availability",
                 since=admin.Millis,
-                step_ms=schemas.described(int, "The length of each interval. The last one contains the present."),
-                serving=schemas.described(list[int], "-1 for an interval of which the member has no record."),
+                step_ms=described(int, "The length of each interval. The last one contains the present."),
+                serving=described(list[int], "-1 for an interval of which the member has no record."),
                 actions=list[schemas.Event],
                 truncated=admin.Truncated,
-                gaps=schemas.described(
+                gaps=described(
                     list[admin.HistoryGap], "During these gaps, fewer instances may have served than `serving` shows."
                 ),
                 degraded=_DEGRADED,
@@ -362,10 +362,10 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 "All outages that began since `complete_since` are listed, except in `gaps`.",
                 complete_since=admin.Millis,
                 outages=list[schemas.Outage],
-                older=schemas.described(str, "The `before` of the next page. Absent on the last page."),
+                older=described(str, "The `before` of the next page. Absent on the last page."),
                 truncated=admin.Truncated,
-                gaps=schemas.described(list[admin.HistoryGap], "The outages of these periods may be missing."),
-                degraded=schemas.described(str, "Why the latest outages, or all of them, may be missing."),
+                gaps=described(list[admin.HistoryGap], "The outages of these periods may be missing."),
+                degraded=described(str, "Why the latest outages, or all of them, may be missing."),
             ),
             {"complete_since": 0, "outages": [], "truncated": False},
             (
@@ -508,7 +508,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 rules=list[RuleShares],
                 rules_total=int,
                 truncated=admin.Truncated,
-                cursor=schemas.described(str, "The `cursor` of the next page. Absent on the last page."),
+                cursor=described(str, "The `cursor` of the next page. Absent on the last page."),
                 home_regions=list[str],
             ),
             {
@@ -608,14 +608,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             "listRegions",
             "List imports and exports",
             "Secrets are not included.",
-            response(
-                "Regions",
-                "`region` is that of this cluster.",
-                node_id=str,
-                region=str,
-                imports=list[regions.ListedImport],
-                exports=list[regions.ListedExport],
-            ),
+            response("Regions", "`region` is that of this cluster.", **get_type_hints(regions.Regions)),
             {
                 "node_id": "n1",
                 "region": "us",

@@ -343,13 +343,3 @@ class Zone(Struct):
 class Node(Struct):
     url: str
     zone: Zone
-
-
-class Fault(Struct):
-    """A request that is invalid or not allowed. The message names the invalid part and what is allowed."""
-
-    timestamp: Millis
-    status: int
-    error: str
-    message: str
-    path: str
