@@ -168,12 +168,12 @@ def _is_whole_zone(query: Form) -> bool:
 
 def _target(query: Form) -> Row:
     """Return the target of the action in the format of the ``pull-out`` API."""
-    place = {"region_id": query["region"]} if "region" in query else {}
+    region = {"region_id": query["region"]} if "region" in query else {}
     if query.get("ip"):
-        return {"machine": {"ip": query["ip"], **place}}
+        return {"machine": {"ip": query["ip"], **region}}
     if _is_whole_zone(query):
-        return {"zone": {"all_services": True, "zone_id": query["zone"], **place}}
-    scope = {"service_id": query.get("service", ""), **place}
+        return {"zone": {"all_services": True, "zone_id": query["zone"], **region}}
+    scope = {"service_id": query.get("service", ""), **region}
     if query.get("group"):
         return {"group": {**scope, "zone_id": query.get("zone", ""), "group_id": query["group"]}}
     if query.get("zone") and not query.get("instance"):

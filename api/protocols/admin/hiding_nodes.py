@@ -8,7 +8,6 @@ import shlex
 from artemis.access.scopes import ServiceScope
 from artemis.api.common.text import counted, shown
 from artemis.api.http.dependencies import Dependencies
-from artemis.api.service.discovery.catalog import CatalogReads
 from artemis.api.service.findings import HealthFinding
 from artemis.api.service.reports.hiding_nodes import NodeFailure
 
@@ -16,7 +15,7 @@ from artemis.api.service.reports.hiding_nodes import NodeFailure
 async def hiding_node_findings(deps: Dependencies, scope: ServiceScope | None) -> list[HealthFinding]:
     """A finding for each failure of a node that hides a later registration in ``scope``."""
     failures, is_complete = await deps.layer.hiding_nodes.search(scope)
-    member = CatalogReads(deps.node).members.get(deps.node.status().node_id)
+    member = deps.layer.catalog.members.get(deps.node.status().node_id)
     url = "" if member is None else member.url.rstrip("/")
     curl = 'curl -H "X-Consul-Token: $CONSUL_HTTP_TOKEN"' if deps.layer.authorizer.mode == "enforce" else "curl"
     findings = [HealthFinding("node-hides-instances", "warning", _describe(each, curl, url)) for each in failures]

@@ -45,7 +45,7 @@ def members_of(node: ReplicatedRegistry) -> dict[str, object]:
     status, found, announced = node.status(), node.members(), CatalogReads(node).members
     rows = []
     for member in found.members:
-        place = announced.get(member.node_id)
+        location = announced.get(member.node_id)
         rows.append(
             ClusterMember(
                 node_id=member.node_id,
@@ -55,9 +55,9 @@ def members_of(node: ReplicatedRegistry) -> dict[str, object]:
                 connected=member.connected,
                 behind=member.behind,
                 address=member.address,
-                url=place.url if place else "",
-                region_id=place.region_id if place else "",
-                zone_id=place.zone_id if place else "",
+                url=location.url if location else "",
+                region_id=location.region_id if location else "",
+                zone_id=location.zone_id if location else "",
             )
         )
     return to_fields(Members(members=rows, removed=list(found.removed)))

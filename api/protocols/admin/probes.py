@@ -165,9 +165,9 @@ def serves_stale_reads(status: NodeStatus, children: Sequence[ChildState] = ()) 
 def summary(status: NodeStatus, request_timeout_ms: int, children: Sequence[ChildState] = ()) -> str:
     """Return the readiness and its reasons in one line, for systemd."""
     state = "ready" if is_ready(status, request_timeout_ms, children) else "not ready"
-    place = f"{status.role} in term {status.term}, leader {_leader(status)}"
+    role = f"{status.role} in term {status.term}, leader {_leader(status)}"
     problems = [*status.reasons, *(_child_state(child) for child in children if child.problem)]
-    return f"{state}: {'; '.join(problems) or place}"
+    return f"{state}: {'; '.join(problems) or role}"
 
 
 def child_reasons(children: Sequence[ChildState]) -> list[str]:
