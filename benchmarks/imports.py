@@ -15,7 +15,7 @@ import click
 
 from artemis.api.server.interpreter import GC_THRESHOLDS
 from artemis.catalog.commands import Register, Registration
-from artemis.changes import ALL_SOURCES, ChangeRing, Compacted
+from artemis.changes import ALL_SOURCES, LOCAL, ChangeRing, Compacted
 from artemis.part import Command
 from artemis.regions.commands import (
     Confirmation,
@@ -68,7 +68,7 @@ def retained_seconds(remote_per_second: int) -> tuple[int, int]:
             assert not isinstance(changes, Compacted)
             for change in changes:
                 shared.append(change)
-        if registry.changes_oldest:
+        if registry.oldest_revision(LOCAL):
             break
     separate, together = registry.history()[0], shared.copy()[0]
     return second + 1 - separate.clock_ms // 1_000, second + 1 - together.clock_ms // 1_000

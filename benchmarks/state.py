@@ -18,7 +18,7 @@ from artemis import snapshot
 from artemis.api.protocols.dialects.java import Java
 from artemis.api.server.interpreter import GC_THRESHOLDS
 from artemis.catalog.commands import Register, Registration, Renew
-from artemis.changes import Compacted
+from artemis.changes import LOCAL, Compacted
 from artemis.commands import Proposal, decode_entry, encode_entry, encode_proposal
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
@@ -152,7 +152,7 @@ def _round(log: Log, instances: int, turn: int) -> Iterator[tuple[str, float]]:
 
     def delta() -> None:
         for _ in range(10):
-            changes = registry.changes_since(registry.changes_oldest)
+            changes = registry.changes_since(registry.oldest_revision(LOCAL))
             assert not isinstance(changes, Compacted)
             for change in changes:
                 dialect.encode_delta_entry(change, 0)

@@ -59,7 +59,7 @@ CAVEATS: Mapping[str, str] = {
     "not-out": "Nothing changed: the target had no pull-out of its own.",
     "still-out": "The pull-out has ended, but some of its instances are still unavailable for another reason.",
     "unchanged": "Nothing changed.",
-    "canary-empty": "The share was set, but a group has no available instance. Its requests go to the others.",
+    "canary-empty": "The share was set, but a group has no serving instance. Its requests go to the others.",
     "canary-none-available": "Done. The service now has no available instance.",
     "forced": "Revoked by force. The former holder may still be working.",
     "key-has-value": "The key already has this value.",

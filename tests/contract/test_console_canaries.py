@@ -84,7 +84,7 @@ def test_misspelled_names_get_the_nearest_match(console):
     assert "Did you mean 'orders'?" in preview(console, "10", service="ordres").text
     page = preview(console, "10", group="nextt")
     assert "Did you mean 'next'?" in page.text
-    assert "a group has no available instance" in console.confirm("canary", page).text
+    assert "a group has no serving instance" in console.confirm("canary", page).text
 
 
 def test_names_stay_text(console):

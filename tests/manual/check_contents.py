@@ -17,12 +17,12 @@ import pytest
 
 import artemis.client
 from artemis.api.http.responses import Code
-from artemis.api.protocols.openapi.error_codes import COORDINATION_CODES, REGISTRY_CODES
 from tests.support.http import Api
 from tests.support.loopback import LoopbackCluster
 from tests.support.paths import ROOT
 from tools.manual import client, commands, pages
 from tools.manual.__main__ import SITE, sphinx_arguments
+from tools.manual.error_codes import COORDINATION_CODES, REGISTRY_CODES
 
 
 def html(name: str) -> str:

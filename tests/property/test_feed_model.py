@@ -15,7 +15,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from artemis.api.service.discovery.feed import Behind, ChangeBatch, ChangeFeed, Subscription
-from artemis.changes import Change, Compacted, InstanceChange
+from artemis.changes import LOCAL, Change, Compacted, InstanceChange
 from artemis.commands import decode_entry
 from artemis.model import InstanceKey, key_of
 from artemis.part import Command, StateLimits
@@ -90,7 +90,7 @@ class World:
     def given(self, reader: Reader, got: ChangeBatch | Behind) -> None:
         if isinstance(got, Behind):
             registry = self.cluster[reader.node_id].registry
-            assert reader.revision < got.oldest <= registry.changes_oldest
+            assert reader.revision < got.oldest <= registry.oldest_revision(LOCAL)
             self.resync(reader, registry)
             return
         revisions = [change.revision for change in got.changes]

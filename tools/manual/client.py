@@ -23,8 +23,8 @@ SUBMODULES = ("asgi", "gunicorn", "requests", "aiohttp", "testing", "pytest_plug
 """The public modules with names that ``artemis.client`` does not export."""
 
 INTERNAL = {
-    "AsyncCampaign": {"give_up", "instance_key", "shut_down", "wait_released"},
-    "Campaign": {"give_up", "instance_key", "shut_down", "wait_released"},
+    "AsyncCampaign": {"give_up", "instance_key", "wait_released"},
+    "Campaign": {"give_up", "instance_key", "wait_released"},
     "MemoryRegistry": {"after_operation", "answer", "in_this_process", "new_client"},
     "ServiceAdapter": {"config", "max_retries", "poolmanager", "proxy_manager"},
     "ServiceView": {"clock", "peers_of", "pick_untried", "release", "routed", "usage"},

@@ -8,8 +8,8 @@ from typing import Any
 
 import httpx
 
-from artemis.api.protocols.openapi.error_codes import COORDINATION_CODES, PULL_OUT_CODES, REGISTRY_CODES
 from artemis.client.testing import registry
+from tools.manual.error_codes import COORDINATION_CODES, PULL_OUT_CODES, REGISTRY_CODES
 from tools.manual.markup import definition, escaped, fenced
 
 Json = dict[str, Any]

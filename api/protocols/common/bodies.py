@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from codecs import BOM_UTF8
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from typing import TypeVar, get_args, get_type_hints
 
 import msgspec
 
 from artemis.api.common.text import camel
 from artemis.api.config.settings import HttpSettings
-from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
-from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.common.responses import read_response
 from artemis.api.protocols.dialects.parsing import DialectRequest, select_dialect
 from artemis.errors import ReasonCode
 
@@ -74,9 +71,3 @@ def _to_json(value: object) -> object:
     if isinstance(value, list):
         return list(map(_to_json, value))
     return to_fields(value) if isinstance(value, msgspec.Struct) else value
-
-
-async def report(deps: Dependencies, request: DialectRequest, query: Callable[[], Awaitable[Fields]]) -> ApiResponse:
-    """Wait for the consistency that ``request`` asks for, then respond with the result of ``query``."""
-    read = await deps.layer.consistency.wait(deps.options.read(request))
-    return read_response(read, request.dialect.encode_success(await query()))
