@@ -4,7 +4,6 @@ The sample takes its fields from the class, so a new field fails here until each
 adding one are in ``docs/architecture.md``. Eureka, Consul and the views have their own fixed fields.
 """
 
-import re
 from pathlib import Path
 
 import httpx
@@ -14,7 +13,7 @@ from msgspec.structs import asdict
 from artemis import snapshot
 from artemis.api.common.text import camel
 from artemis.api.config.settings import HttpSettings
-from artemis.api.programs.cli.removals import instances as removals
+from artemis.api.programs.cli import removals
 from artemis.api.programs.mirror.registry import Registry as Mirror
 from artemis.api.programs.mirror.registry import Write, instance_of
 from artemis.client import AsyncArtemisClient, Instance
@@ -182,27 +181,18 @@ def test_an_export_restores_every_field(site, monkeypatch, capsys):
     assert stored(empty.node.registry) == SAMPLE
 
 
-@pytest.mark.parametrize("field", VARIABLE)
-def test_the_notice_of_a_removal_restores_the_field(site, monkeypatch, field):
-    """One field at a time, because the notice is a command if flags can express the instance, and otherwise a file."""
+def test_the_notice_of_a_removal_restores_every_field(site, monkeypatch):
     monkeypatch.setattr(removals, "stderr_is_terminal", lambda: True)
-    apply(site, {name: getattr(SAMPLE, name) for name in (*KEY, "url", field)})
-    before = stored(site.node.registry)
-
-    for step in re.findall(r"(?m)^    (.*)", site.run(f"unregister {SERVICE} {SAMPLE.instance_id}")):
-        if step.startswith("{"):
-            Path("restored.json").write_text(step, encoding="utf-8")
-        else:
-            site.run(step.removeprefix("artemis "))
-    assert stored(site.node.registry) == before
+    apply(site, asdict(SAMPLE))
+    printed = site.run(f"unregister {SERVICE} {SAMPLE.instance_id}")
+    Path("restored.toml").write_text(printed.partition("artemis apply:")[2], encoding="utf-8")
+    site.run("apply -f restored.toml")
+    assert stored(site.node.registry) == SAMPLE
 
 
 @pytest.mark.parametrize("field", VARIABLE)
-def test_the_history_and_the_notice_of_a_replacement_name_the_changed_field(site, field):
+def test_the_history_names_the_changed_field(site, field):
     changed = SAMPLE.replace(**{field: getattr(OTHER, field)})
     site.add(SAMPLE, changed)
     changes = site.get("history")["events"][0]["changes"]
     assert {change["field"].partition(".")[0] for change in changes} == {field}
-
-    before, after = (removals._merged(asdict(each) | {"permanent": True}, None) for each in (SAMPLE, changed))
-    assert list(removals._lost_fields(before, after)) == [field.removesuffix("_id")]

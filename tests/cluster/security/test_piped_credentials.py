@@ -54,10 +54,11 @@ def test_an_empty_pipe_is_refused(run):
 
 
 @pytest.mark.slow
-def test_a_notice_does_not_name_the_pipes(run):
-    run("register cache a --url tcp://127.0.0.1:1 --permanent")
-    done = run("unregister cache a", ca="<(cat n1-ca.pem)")
-    assert (done.returncode, "To restore it" in done.stderr, "/dev/fd" in done.stderr) == (0, True, False), done.stderr
+def test_a_suggested_command_does_not_name_the_pipes(run):
+    revision = run("kv put piped/a 1").stdout.split()[-1]
+    run("kv put piped/a 2")
+    done = run(f"kv restore piped/ --to {revision} --dry-run", ca="<(cat n1-ca.pem)")
+    assert (done.returncode, "--server" in done.stderr, "/dev/fd" in done.stderr) == (0, True, False), done.stderr
 
 
 @pytest.mark.slow

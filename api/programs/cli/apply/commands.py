@@ -164,7 +164,7 @@ def export(
     """
     from artemis.api.common.apply.definitions import SECTIONS
     from artemis.api.programs.cli.apply import formats
-    from artemis.api.programs.cli.apply.references import restore_originals
+    from artemis.api.programs.cli.apply.export import Export
 
     if str(directory) == STANDARD:
         directory = None
@@ -177,27 +177,16 @@ def export(
         raise CommandError(f"{directory}: already has definitions; choose a new directory", EXIT_USAGE)
     api_client.need_leader()
     api_client.allow_long_requests()
-    found: dict[str, list[dict[str, Any]]] = {}
-    unverified: list[str] = []
-    hidden: list[dict[str, Any]] = []
+    collected = Export()
     for section in SECTIONS:
         if section in ("teams", "issuers", "tokens") and (services or key_prefixes):
             continue
         prefixes = key_prefixes if section == "keys" else [prefix.lower() for prefix in services]
         for page in _read_section(section, list(prefixes) if services or key_prefixes else [""]):
-            if page["definitions"]:
-                found.setdefault(section, []).extend(page["definitions"])
-            unverified += page["unverified"]
-            hidden += page["hidden"]
+            collected.add(section, page)
             for sentence in page["skipped"]:
                 warn(f"Left out {sentence}.")
-    if unverified and not with_values:
-        raise CommandError(
-            f"{counted(len(unverified), 'object')} may contain a secret in clear, such as {unverified[0]}: an older "
-            "version has applied them, and did not record their variables. Apply their files again, or export "
-            "--with-values"
-        )
-    restore_originals(found, hidden, with_values=with_values)
+    found = collected.finish(with_values=with_values)
     head = {} if set_name is None else {"set": set_name}
 
     if directory is None:

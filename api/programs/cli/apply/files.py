@@ -14,8 +14,8 @@ from msgspec import inspect
 from artemis.api.common.apply.definitions import CREDENTIAL_FIELDS, OBJECTS_MAX, SECTIONS, Definition, File, label_of
 from artemis.api.config.parse_limits import CHARACTERS_MAX, ParseBudget
 from artemis.api.programs.cli.apply import formats, locations
+from artemis.api.programs.cli.apply.export import generated_variables
 from artemis.api.programs.cli.apply.formats import SUFFIXES, Document
-from artemis.api.programs.cli.apply.references import generated_variables
 from artemis.api.programs.cli.apply.scanning import stable_scan
 from artemis.api.programs.cli.apply.validation import INVALID, Validator, is_null
 from artemis.apply.ownership import ObjectRef

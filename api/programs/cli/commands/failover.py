@@ -13,8 +13,7 @@ from artemis.api.programs.cli.commands.completion import service_names
 from artemis.api.programs.cli.commands.history import table_with_actors
 from artemis.api.programs.cli.options import CliGroup, combine, options
 from artemis.api.programs.cli.output import hint, printable, show, table, time_of
-from artemis.api.programs.cli.removals.notice import report_removals
-from artemis.api.programs.cli.removals.regions import failover_policy
+from artemis.api.programs.cli.removals import notice_of
 from artemis.api.programs.repeatable_options import repeatable_option
 
 _change_options = combine(
@@ -84,8 +83,7 @@ def list_policies() -> None:
 
 
 def _change(done: str, policy: Mapping[str, object], params: Mapping[str, Any]) -> None:
-    subject = failover_policy(str(policy["service_id"]))
-    with report_removals(subject, deletes=not policy["regions"], dry_run=params["dry_run"]):
+    with notice_of("failover", str(policy["service_id"]), dry_run=params["dry_run"]) as notice:
         reply = submit("failover", policy, params)
     found = {**reply.content, "revision": reply.revision}
     action = f"{'would have ' if params['dry_run'] else ''}{done} the policy of {policy['service_id']}"
@@ -99,6 +97,10 @@ def _change(done: str, policy: Mapping[str, object], params: Mapping[str, Any]) 
         hint(
             f"These are the first {len(found['services'])} services. artemis failover list shows all that use a region."
         )
+    if policy["regions"]:
+        notice.report_if_defined()
+    elif found["existed"] and not params["dry_run"]:
+        notice.report()
 
 
 def _row(each: Mapping[str, Any]) -> tuple[object, ...]:

@@ -11,8 +11,7 @@ from artemis.api.programs.cli.api_client import REQUEST_ID, allow_long_requests,
 from artemis.api.programs.cli.option_files import read_option_file
 from artemis.api.programs.cli.options import FILE, CliGroup, not_blank
 from artemis.api.programs.cli.output import EXIT_USAGE, CommandError, hint, show, table, time_of, warn
-from artemis.api.programs.cli.removals.access import jwt_issuer
-from artemis.api.programs.cli.removals.notice import report_removals
+from artemis.api.programs.cli.removals import notice_of
 from artemis.api.programs.repeatable_options import repeatable_option
 from artemis.common.text_files import parse_token
 
@@ -73,11 +72,10 @@ def add(ca_file: Path | None, bearer_file: Path | None, jwks_file: Path | None, 
         body["ca"] = read_option_file("--ca-file", ca_file, str)
     if jwks_file is not None:
         body["jwks"] = read_option_file("--jwks-file", jwks_file, _parse_jwks)
-    with report_removals(jwt_issuer(str(body["name"]))) as removal:
+    with notice_of("issuers", str(body["name"])) as notice:
         allow_long_requests()  # the node waits for the provider
         result = write_guarded("issuers/add", body, force=force).content
-        added = result["issuer"]
-        removal.after = {added["name"]: added}
+    added = result["issuer"]
     verb = "replaced" if result["existed"] else "added"
     options = f"audience: {', '.join(added['audiences'])}; name claim: {added['name_claim']}"
     show(result, [f"{verb} issuer {added['name']}; {options}; signing keys: {len(added['key_ids'])}"])
@@ -89,6 +87,7 @@ def add(ca_file: Path | None, bearer_file: Path | None, jwks_file: Path | None, 
         )
     if (expiry_s := jwt_expiry_s(bearer)) is not None:
         warn(f"The token in --bearer-file expires at {time_of(int(expiry_s * 1000))}. Later keys cannot be fetched.")
+    notice.report_if_defined()
 
 
 @issuer.command("list")
@@ -121,7 +120,7 @@ def remove(name: str, request_id: str | None) -> None:
 
     Example: artemis issuer remove corp
     """
-    with report_removals(jwt_issuer(name), deletes=True):
+    with notice_of("issuers", name) as notice:
         result = write("issuers/remove", {"name": name}, request_id).content
     if not result["existed"]:
         raise CommandError(
@@ -130,6 +129,7 @@ def remove(name: str, request_id: str | None) -> None:
     show(result, [f"removed issuer {name}"])
     if result["tokens"]:
         hint(f"These tokens stay, but match no JWT now: {', '.join(result['tokens'])}")
+    notice.report()
 
 
 def _parse_jwks(text: str) -> object:

@@ -16,7 +16,7 @@ from artemis.api.programs.cli.commands.kv_versions import hint_restore
 from artemis.api.programs.cli.options import options
 from artemis.api.programs.cli.output import EXIT_USAGE, CommandError, hint
 from artemis.api.programs.cli.permissions import write_prefixes
-from artemis.api.programs.cli.removals.quoting import command_line
+from artemis.api.programs.cli.quoting import command_line
 from artemis.common.sorted_names import common_prefix
 from artemis.errors import ArtemisError
 

@@ -22,7 +22,7 @@ from artemis.api.programs.cli.commands.history import (
 from artemis.api.programs.cli.options import CliCommand, options
 from artemis.api.programs.cli.output import EXIT_USAGE, CommandError, hint, printable, show, table, time_of, warn
 from artemis.api.programs.cli.permissions import is_denied
-from artemis.api.programs.cli.removals.quoting import command_line
+from artemis.api.programs.cli.quoting import command_line
 from artemis.common.sorted_names import common_prefix
 from artemis.errors import ArtemisError
 

@@ -20,8 +20,7 @@ from artemis.api.programs.cli.extras import require_unix
 from artemis.api.programs.cli.options import CliCommand, CliGroup, seconds, seconds_or_zero
 from artemis.api.programs.cli.output import EXIT_USAGE, CommandError, hint, printable, show, table, time_of, warn
 from artemis.api.programs.cli.permissions import skip_denied_discovery
-from artemis.api.programs.cli.removals.notice import report_removals
-from artemis.api.programs.cli.removals.traffic import election
+from artemis.api.programs.cli.removals import notice_of
 from artemis.api.programs.cli.wrapper import flags
 from artemis.errors import ArtemisError
 
@@ -276,10 +275,12 @@ def disable(service: str) -> None:
 
     Example: artemis primary disable proxy
     """
-    with report_removals(election(service), deletes=True):
+    with notice_of("primaries", service) as notice:
         result = write("primaries/disable", {"service_id": service}).content
     text = f"{service} no longer has a primary" if result["existed"] else f"the cluster chose no primary of {service}"
     show(result, [printable(text)])
+    if result["existed"]:
+        notice.report()
 
 
 @primary.command()

@@ -27,8 +27,6 @@ from artemis.api.programs.cli.output import (
     time_of,
     warn,
 )
-from artemis.api.programs.cli.removals.notice import report_removals
-from artemis.api.programs.cli.removals.regions import region_export, region_import
 from artemis.api.programs.repeatable_options import repeatable_option
 from artemis.model import canonical
 
@@ -102,9 +100,7 @@ def export(
     ca = _own_ca()
     body = {"name": name, "services": services, "all": everything, "urls": urls, "update": update, "rotate": rotate}
     unmatched = [prefix for prefix in services if not _has_service(prefix)]
-    with report_removals(region_export(name)) as removal:
-        result = write_guarded("regions/export", body, request_id, force=force).content
-        removal.after = dict.fromkeys(removal.before, result)
+    result = write_guarded("regions/export", body, request_id, force=force).content
     for prefix in unmatched:
         warn(f"No service begins with {prefix!r} now.")
     if widened := result.get("widened"):
@@ -150,8 +146,7 @@ def unexport(name: str, request_id: str | None) -> None:
 
     Example: artemis region unexport us
     """
-    with report_removals(region_export(name), deletes=True):
-        reply = write("regions/unexport", {"name": name}, request_id)
+    reply = write("regions/unexport", {"name": name}, request_id)
     if not reply.content["existed"]:
         raise CommandError(f"there is no export to {name}; see artemis region list", code="not-found")
     show({**reply.content, "revision": reply.revision}, [printable(f"stopped exporting to {name}")])
@@ -187,8 +182,7 @@ def import_region(file: str, urls: tuple[str, ...], instances_max: int | None) -
         body |= {"urls": urls, "pinned": True}
     if instances_max is not None:
         body["instances_max"] = instances_max
-    with report_removals(region_import(invitation.region)):
-        reply = write("regions/import", body)
+    reply = write("regions/import", body)
     name = reply.content["name"]
     text = f"importing {name}: its services appear as SERVICE@{name}"
     if not invitation.urls:
@@ -204,8 +198,7 @@ def remove(name: str, request_id: str | None) -> None:
 
     Example: artemis region remove eu
     """
-    with report_removals(region_import(name), deletes=True):
-        reply = write("regions/remove", {"name": name}, request_id)
+    reply = write("regions/remove", {"name": name}, request_id)
     if not reply.content["existed"]:
         raise CommandError(f"there is no import of {name}; see artemis region list", code="not-found")
     show({**reply.content, "revision": reply.revision}, [printable(f"removed the import of {name}")])

@@ -19,9 +19,7 @@ from artemis.api.programs.cli.commands.services import fail_not_found
 from artemis.api.programs.cli.options import CliCommand, combine, seconds, single_option
 from artemis.api.programs.cli.output import EXIT_FORBIDDEN, EXIT_NO, CommandError, printable, show, time_of, warn
 from artemis.api.programs.cli.permissions import is_denied
-from artemis.api.programs.cli.removals.instances import permanent_instance
-from artemis.api.programs.cli.removals.notice import report_removals
-from artemis.api.programs.cli.removals.quoting import masked_url
+from artemis.api.programs.cli.removals import instance_notice, read_definitions, registration_notice
 from artemis.api.programs.repeatable_options import repeatable_option
 from artemis.errors import ArtemisError, InvalidInput
 from artemis.model import Instance, canonical
@@ -114,7 +112,7 @@ def register(
     lease = {"permanent": True} if permanent else {"lease_ttl_ms": round(ttl * 1000)}
     checks = check_fields(given, fields["url"])
     entry = {**fields, **lease, **({"checks": checks} if checks else {})}
-    with report_removals(permanent_instance(service, fields["instance_id"], fields["region_id"] or "")):
+    with registration_notice(service, fields["instance_id"], fields["region_id"]) as notice:
         reply = _write(entry, request_id) if instance or force else _write_unless_taken(entry, request_id)
         _raise_if_rejected(reply.content)
     how_long = "permanently" if permanent else f"for {exact_duration(round(ttl * 1000))}"
@@ -122,6 +120,7 @@ def register(
     show({"instance": fields, "revision": reply.revision}, [text])
     for warning in reply.warnings:
         warn(warning)
+    notice.report_if_defined()
 
 
 def _write(entry: Mapping[str, Any], request_id: str | None) -> Reply:
@@ -154,7 +153,8 @@ def _is_registered(entry: Mapping[str, Any]) -> bool:
         if canonical(row.get("region_id")) != canonical(entry["region_id"]):
             continue
         if _addresses(row) != _addresses(entry):
-            known = " and ".join(sorted(map(masked_url, _addresses(row))))
+            # A whole URL is not shown, because it may hold a secret.
+            known = " and ".join(sorted(_addresses(row) - {row.get("url")})) or "another URL"
             raise CommandError(
                 printable(f"the instance at {known} has the same default id, {entry['instance_id']};")
                 + " nothing was changed. To keep both, name an INSTANCE. To replace it, use --force",
@@ -204,11 +204,15 @@ def unregister(service: str, instance: str, region: str | None, request_id: str 
         if not rows:
             raise CommandError(f"{instance!r} is not in the region {region!r}, but in {regions}", code="not-found")
     keys = [{"region_id": "", **{name: row[name] for name in _KEY if name in row}} for row in rows]
-    with report_removals(permanent_instance(service, instance, region)) as removal:
+    permanent = [row for row in rows if row.get("permanent")]
+    definitions = read_definitions("instances", service) if permanent else []
+    with instance_notice(service, instance, permanent, definitions):
         reply = write("registry/unregister", {"instance_keys": keys}, request_id)
-        # Each instance succeeds or fails by itself, so a refusal must not hide the removal of the others.
-        refused = [_identity(each) for each in reply.content.get("failed_instance_keys", ())]
-        removal.after = {key: row for key, row in removal.before.items() if _identity(row) in refused}
+    # Each instance succeeds or fails by itself, so a refusal must not hide the removal of the others.
+    refused = [_identity(each) for each in reply.content.get("failed_instance_keys", ())]
+    if lost := [row for row in permanent if _identity(row) not in refused]:
+        notice = instance_notice(service, instance, lost, definitions)
+        click.get_current_context().call_on_close(notice.report)  # below the command's own output
     removed = [key for key in keys if _identity(key) not in refused]
     if len(keys) == 1:
         names = [f"{instance} of {service}" for _ in removed]

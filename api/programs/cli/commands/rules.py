@@ -12,8 +12,7 @@ from artemis.api.programs.cli.changes import change_options, change_traffic
 from artemis.api.programs.cli.commands.completion import service_names
 from artemis.api.programs.cli.options import CliCommand, CliGroup
 from artemis.api.programs.cli.output import hint, printable
-from artemis.api.programs.cli.removals.notice import report_removals
-from artemis.api.programs.cli.removals.traffic import route_rule
+from artemis.api.programs.cli.removals import rule_notice
 from artemis.model import canonical
 from artemis.traffic.weights import CANARY
 
@@ -176,8 +175,12 @@ def delete_rule(service: str, name: str, **params: Any) -> None:
 
     Example: artemis rule delete orders colors --reason "blue is retired"
     """
-    with report_removals(route_rule(service, name), deletes=True, dry_run=params["dry_run"]):
+    if params["dry_run"]:
         _change("rules/delete", "deleted", service, name, {}, params)
+        return
+    with rule_notice(service, name) as notice:
+        _change("rules/delete", "deleted", service, name, {}, params)
+    notice.report()
 
 
 @click.command(cls=CliCommand, short_help="Apply the staged weights of a route rule.")

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import socket
-from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 from zlib import crc32
@@ -23,8 +22,7 @@ from artemis.api.programs.cli.commands.register import instance_fields, instance
 from artemis.api.programs.cli.extras import require_unix
 from artemis.api.programs.cli.options import CliCommand, seconds, seconds_or_zero, single_option
 from artemis.api.programs.cli.output import EXIT_USAGE, CommandError
-from artemis.api.programs.cli.removals.instances import permanent_instance
-from artemis.api.programs.cli.removals.notice import announce_replacement
+from artemis.api.programs.cli.removals import registration_notice
 from artemis.api.programs.cli.wrapper import flags
 from artemis.model import Instance
 
@@ -126,9 +124,11 @@ def run(
     if not instance and has_address and not is_ip_detected:
         described = described.replace(instance_id=_id_with_address(described))
     port = program_port(described, listen_port, servers(), is_ip_detected=is_ip_detected)
-    announce = partial(
-        announce_replacement, permanent_instance(service, described.instance_id, described.region_id or "")
-    )
+
+    def announce() -> None:
+        notice = registration_notice(service, described.instance_id, described.region_id)
+        notice.report_if_defined("This will replace")
+
     if primary:
         announce()
     reports_crash = not no_crash_report

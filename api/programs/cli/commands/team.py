@@ -12,6 +12,7 @@ from artemis.api.common.text import counted
 from artemis.api.programs.cli.api_client import REQUEST_ID, need_leader, read, write, write_guarded
 from artemis.api.programs.cli.options import CliGroup, granted_prefix, single_option
 from artemis.api.programs.cli.output import CommandError, printable, show, table, warn
+from artemis.api.programs.cli.removals import notice_of
 from artemis.api.programs.repeatable_options import repeatable_option
 
 Row = Mapping[str, Any]
@@ -132,12 +133,14 @@ def delete(name: str, request_id: str | None) -> None:
 
     Example: artemis team delete shop
     """
-    result = write("teams/delete", {"name": name}, request_id).content
+    with notice_of("teams", name) as notice:
+        result = write("teams/delete", {"name": name}, request_id).content
     if not result["existed"]:
         raise CommandError(f"there is no team {name}; see artemis team list", code="not-found")
     show(result, [f"deleted team {name}; its instances and keys stay"])
     if "warning" in result:
         warn(f"Now {result['warning']}.")
+    notice.report()
 
 
 def _require_nothing_lost(body: Row) -> None:

@@ -30,8 +30,7 @@ from artemis.api.programs.cli.output import (
     time_of,
     warn,
 )
-from artemis.api.programs.cli.removals.access import access_token
-from artemis.api.programs.cli.removals.notice import report_removals
+from artemis.api.programs.cli.removals import notice_of
 from artemis.api.programs.repeatable_options import repeatable_option
 
 Row = Mapping[str, Any]
@@ -160,11 +159,9 @@ def create(name: str, certificate: bool, force: bool, request_id: str | None, **
     if not force:
         _require_literals(fields)
     body = {"id": name, "right": "none", "certificate": certificate, **fields}
-    with report_removals(access_token(name)) as removal:
-        created = write_guarded(
-            "tokens/create", body, request_id, force=force, check=partial(_require_unused, name)
-        ).content
-        removal.after = {name: body}
+    check = partial(_require_unused, name)
+    with notice_of("tokens", name) as notice:
+        created = write_guarded("tokens/create", body, request_id, force=force, check=check).content
     if certificate:
         show(created, [])
     elif "issuer" in fields:
@@ -172,6 +169,7 @@ def create(name: str, certificate: bool, force: bool, request_id: str | None, **
         hint(f"Created token {name}. It has no secret: clients send a JWT of {fields['issuer']} in its place.")
     else:
         show_secret(created, created["token"])
+    notice.report_if_defined()
 
 
 @token.command()
@@ -269,13 +267,14 @@ def delete(name: str, request_id: str | None) -> None:
 
     Example: artemis token delete orders
     """
-    with report_removals(access_token(name), deletes=True):
+    with notice_of("tokens", name) as notice:
         reply = write("tokens/delete", {"id": name}, request_id)
     if not reply.content["existed"]:
         raise CommandError(
             f"there is no token {name}, so no access was revoked; see artemis token list", code="not-found"
         )
     show({"id": name, "existed": True, "revision": reply.revision}, [f"deleted token {name}"])
+    notice.report()
 
 
 @click.command(cls=CliCommand)

@@ -1,6 +1,7 @@
-"""What commands say about the durable objects that they replace or delete, and that their advice restores them."""
+"""What commands say about the durable objects that they replace or delete, and that the definition restores them."""
 
 import json
+import os
 import random
 import shlex
 import shutil
@@ -9,21 +10,25 @@ import subprocess
 import sys
 import threading
 import time
+import tomllib
+import tty
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import click
 import httpx
 import pytest
 
-from artemis.api.programs.cli import output
-from artemis.api.programs.cli.removals import instances, notice, quoting
+from artemis.api.programs.cli import quoting, removals
 from artemis.api.protocols.common.deployment import of_http_settings
+from artemis.api.service.apply import export
 from jepsen_lite.waiting import until
 from tests.support.applying import SETTINGS, Site, instance, rule, write
 from tests.support.command_line import ARTEMIS
-from tests.support.http import ADMIN, NOW_MS, Api
+from tests.support.http import ADMIN, Api
 from tests.support.sample_site import Links
-from tests.support.sample_writes import invitation, issuer
+from tests.support.sample_writes import issuer
 
 TEXTS = ("a", "Two Words", "-dash", "it's", '"q"', "$(false)`x`!", "=ls", "a=b", "*", "ü😀", "back\\slash", "a;b #c")
 DB = "register db db-1 --url postgres://127.0.0.1:5432/"
@@ -32,7 +37,8 @@ DB = "register db db-1 --url postgres://127.0.0.1:5432/"
 @pytest.fixture
 def site(monkeypatch, capsys, tmp_path):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(instances, "stderr_is_terminal", lambda: True)
+    monkeypatch.setattr(removals, "READ_S_MAX", 60)  # for a busy machine
+    monkeypatch.setattr(removals, "READ_SHARE", 10)
     site = Site(monkeypatch, capsys, "eu", "ap")
     deployment = of_http_settings("n1", SETTINGS)
     deployment.links = Links()
@@ -40,42 +46,58 @@ def site(monkeypatch, capsys, tmp_path):
     return site
 
 
-@pytest.fixture
-def job(site, monkeypatch):
-    """The site, for commands whose stderr goes to a log."""
-    monkeypatch.setattr(instances, "stderr_is_terminal", output.stderr_is_terminal)
-    return site
+def in_log(site, line, code=0):
+    """Run a command whose stderr is no terminal, and return its stderr."""
+    return site.run(line, code).removeprefix(site.stdout)
 
 
-def stderr_of(site, line, code=0):
-    printed = site.run(line, code)
-    return printed.removeprefix(site.stdout)
+def in_terminal(site, line, code=0):
+    """Run a command whose stderr is a terminal, and return what that has received."""
+    with terminal() as (stream, received), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "stderr", stream)
+        site.run(line, code)
+    return received.result()
 
 
-def steps_in(printed):
-    return [line.strip() for line in printed.splitlines() if line.startswith("    ")]
+@contextmanager
+def terminal():
+    """Yield a pseudo-terminal, and the future of all its text."""
+    ours, theirs = os.openpty()
+    tty.setraw(theirs)
+
+    def receive():
+        data = b""
+        with open(ours, "rb", buffering=0) as source, suppress(OSError):  # Linux reports the end as an error
+            while piece := source.read(1 << 16):
+                data += piece
+        return data.decode()
+
+    with ThreadPoolExecutor() as pool, open(theirs, "w", encoding="utf-8") as stream:
+        yield stream, pool.submit(receive)
+
+
+def file_in(printed):
+    _, advice, text = printed.partition("save this as a .toml file for artemis apply:\n")
+    assert advice, printed
+    return text
 
 
 def restore(site, printed):
-    assert steps_in(printed), printed
-    for step in steps_in(printed):
-        if step.startswith("{"):
-            Path("restored.json").write_text(step, encoding="utf-8")
-        else:
-            site.run(step.removeprefix("artemis "))
+    Path("restored.toml").write_text(file_in(printed), encoding="utf-8")
+    site.run("apply -f restored.toml --adopt")
 
 
-def assert_restores(site, line, state):
-    before = state(site)
-    printed = stderr_of(site, line)
-    assert state(site) != before
+def assert_restores(site, line):
+    before = exported(site)
+    printed = in_terminal(site, line)
+    assert exported(site) != before
     restore(site, printed)
-    assert state(site) == before, printed
+    assert exported(site) == before, printed
     return printed
 
 
 def assert_silent(site, line, code=0):
-    assert "restore" not in site.run(line, code)
+    assert "This re" not in in_terminal(site, line, code)
 
 
 def exported(site):
@@ -109,8 +131,10 @@ def random_instance(rng):
         "metadata": {name: rng.choice((*TEXTS, "")) for name in rng.sample(TEXTS, rng.randrange(3))},
         "checks": [check | removal for check in rng.sample(checks, rng.randrange(4))],
     }
-    if rng.random() < 0.4:  # no flag has these
-        fields |= some(status=("down",), protocol=("https",), machine_name=TEXTS, metadata=({"a": "\x1b[2J\n😀\0"},))
+    if rng.random() < 0.4:
+        fields |= some(
+            status=("down",), protocol=("https",), machine_name=TEXTS, metadata=({"a": "\x1b[2J\x9b\u202e\n 😀\0"},)
+        )
         fields["checks"] = [*fields["checks"], {"type": "tcp", "name": "port", "failures": 5}]
     return fields
 
@@ -118,28 +142,98 @@ def random_instance(rng):
 @pytest.mark.sample(8)
 @pytest.mark.ci_sample(10)
 @pytest.mark.parametrize("seed", range(80))
-def test_the_notice_restores_a_generated_instance(site, seed):
-    rng = random.Random(seed)
-    fields = random_instance(rng)
+def test_the_definition_restores_a_generated_instance(site, seed):
+    fields = random_instance(random.Random(seed))
     write(Path("first"), instances=[fields])
     site.run("apply -f first")
-    site.run(f"apply -f first --set {Path(notice.DOCUMENT_FILE).stem} --adopt")
     names = shlex.join(
         (f"--region={fields.get('region_id', 'lab')}", "--", fields["service_id"], fields["instance_id"])
     )
     for command in ("unregister", "register --url tcp://127.0.0.1:1", "register --url tcp://127.0.0.1:1 --permanent"):
-        printed = assert_restores(site, f"{command} {names}", exported)
+        printed = assert_restores(site, f"{command} {names}")
         assert all(line.isprintable() for line in printed.split("\n"))
-    if (step := steps_in(printed)[0]).startswith("artemis register"):
-        assert_silent(site, step.removeprefix("artemis "))
 
 
-def test_registering_a_permanent_database_again_names_what_it_drops(site):
-    site.run(f"{DB} --permanent --check tcp")
-    assert stderr_of(site, DB) == (
-        "This replaced the permanent instance db-1 of db (dropped or changed: permanent, checks). To restore it:\n"
-        f"    artemis {DB} --permanent --check tcp\n"
-    )
+SETUP = (
+    f"{DB} --permanent --group a",
+    "register db db-10 --url tcp://127.0.0.1:1 --permanent --group b",
+    "register db2 db-1 --url tcp://127.0.0.1:1 --permanent",
+    "rule set db canary a=1 b=3 --reason r",
+    "rule set db colors a=2 b=3 --reason r",
+    "primary enable db",
+    "primary enable db2",
+    "failover set db --to ap,eu --min-up 3",
+    "failover set '*' --to eu --always",
+    "team set shop --service shop- --keys shop/ --share 10%",
+    "team set shop2 --service shop2-",
+    "team set - --share 20%",
+    "issuer add corp --url urn:test --jwks-file jwks --audience a --audience 'b c' --name-claim email",
+    "token create shop --read-keys '*' --write-keys 'a b/' --certificate --days 30",
+    "token create shop2 --right read --issuer corp --claim groups=a=b",
+)
+DELETIONS = {
+    "unregister DB db-1": "the permanent instance db-1 of DB",
+    "rule delete db canary --reason r": "the rule canary of db",
+    "rule delete db Colors --reason r": "the rule Colors of db",
+    "primary disable db": "the election of db",
+    "failover unset db": "the failover policy of db",
+    "failover unset '*'": "the failover policy of *",
+    "team delete shop": "the team shop",
+    "team delete -": "the team -",
+    "issuer remove corp": "the issuer corp",
+    "token delete shop": "the token shop",
+    "token delete shop2": "the token shop2",
+}
+REPLACEMENTS = (
+    f"{DB} --zone z",
+    "failover set db --to ap",
+    "issuer add corp --url urn:test --jwks-file jwks --audience a --name-claim email --force",
+    "token create shop --right read --certificate --force",
+)
+
+
+@pytest.fixture
+def full(site):
+    """The site with objects of every kind, and with others whose names begin alike."""
+    Path("jwks").write_text(json.dumps(issuer("corp")["jwks"]))
+    for line in SETUP:
+        assert_silent(site, line)
+    return site
+
+
+@pytest.mark.sample(4)
+@pytest.mark.parametrize("line", [*DELETIONS, *REPLACEMENTS])
+def test_the_definition_restores_an_object_of_each_kind(full, line):
+    before = exported(full)
+    printed = in_terminal(full, line)
+    assert (f"This removed {DELETIONS[line]}. " if line in DELETIONS else "This replaced the ") in printed
+    ((section, (definition,)),) = tomllib.loads(file_in(printed)).items()
+    assert definition in before[section]
+    assert definition not in exported(full).get(section, ())
+    Path("restored.toml").write_text(file_in(printed))
+    full.run("apply -f restored.toml --adopt --force")  # --force, for the tokens that a removed issuer has left
+    assert exported(full) == before
+
+
+def test_a_log_gets_only_the_name_and_nothing_is_read_for_it(full):
+    paths = []
+    full.before_request = lambda request: paths.append(request.url.path)
+    for line, what in DELETIONS.items():
+        assert in_log(full, line).endswith(f"This removed {what}.\n")
+    assert "/api/apply/definitions" not in paths
+    paths.clear()
+    assert in_log(full, "register db db-10 --url tcp://127.0.0.1:2") == ""
+    assert paths == ["/api/registry/register"]
+
+
+def test_a_token_is_restored_with_the_variable_of_its_secret(site, monkeypatch):
+    secret = site.post("tokens/create", id="other", right="read")["token"][:-4] + "AAAA"
+    monkeypatch.setenv("SHOP", secret)
+    write(Path("team"), tokens=[{"name": "shop", "right": "read", "secret": {"env": "SHOP"}}])
+    site.run("apply -f team")
+    digest = site.node.registry.tokens.get("shop").digest
+    assert secret not in assert_restores(site, "token delete shop")
+    assert site.node.registry.tokens.get("shop").digest == digest
 
 
 def test_nothing_is_said_if_nothing_durable_is_lost(site):
@@ -148,79 +242,49 @@ def test_nothing_is_said_if_nothing_durable_is_lost(site):
         DB,
         "unregister db db-1",
         f"{DB} --permanent",
-        f"{DB} --permanent --tag a --metadata b=c --zone z --check 'http=http://127.0.0.1:1/?a=b'",
+        f"{DB} --permanent --region other",
         "rule set db canary default=1 --reason r",
-        "pull-out db db-1 --reason r",
         "failover set db --to eu",
-        "region export us --service a* --force",
-        "region export us --service a* --service b* --update",
-        "token create shop --right register --service Shop* --days 3 --force",
+        "rule delete db canary --reason r --dry-run",
+        "failover set db --to ap --dry-run",
+        "failover unset db --dry-run",
+        "failover unset other",
+        "primary disable db",
     ):
         assert_silent(site, line)
-        if line != "unregister db db-1":
-            assert_silent(site, line)
-    for line in ("rule delete db canary --reason r", "bring-back db db-1 --reason r", "failover unset db"):
-        assert_silent(site, f"{line} --dry-run")
-    for line in ("failover unset other", "primary disable db"):
-        assert_silent(site, line)
-    for line in ("token delete other", "issuer remove other"):
+    for line in ("token delete other", "issuer remove other", "team delete other", f"{DB} --check tcp=192.0.2.1:1"):
         assert_silent(site, line, 1)
-    assert_silent(site, f"{DB} --check tcp=192.0.2.1:1", 1)
-
-
-def deploy(version):
-    labels = f"--tag api_token=t0ken{version} --metadata 'Authorization=Bearer b3arer{version}' --metadata v={version}"
-    return f"{DB} --permanent {labels}"
-
-
-def test_a_job_that_changes_only_values_gets_no_notice(job):
-    job.run(deploy(1))
-    assert stderr_of(job, deploy(2)) == ""
-    assert stderr_of(job, f"{deploy(3)} --tag new --metadata new=1") == ""
-
-
-def test_a_terminal_shows_the_changed_values(job, monkeypatch):
-    job.run(f"{deploy(1)} --metadata password=s3cret")
-    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
-    printed = stderr_of(job, f"{deploy(2)} --metadata password=s3cret")
-    assert "(dropped or changed: tags, metadata)" in printed
-    assert ("v=1" in printed, "api_token=t0ken1" in printed, "s3cret" in printed) == (True, True, False)
-
-
-@pytest.mark.parametrize(
-    ("old", "lost"),
-    [("--tag extra", "tags"), ("--metadata extra=1", "metadata"), ("--zone a", "zone"), ("--check tcp", "checks")],
-)
-def test_a_job_is_told_what_else_it_drops_without_the_values(job, old, lost):
-    job.run(f"{deploy(1)} {old}")
-    printed = stderr_of(job, deploy(2))
-    assert lost in printed.splitlines()[0]
-    assert "--tag xxxxx" in printed
-    assert "--metadata v=xxxxx" in printed
-    assert not any(secret in printed for secret in ("t0ken", "b3arer"))
 
 
 @pytest.mark.ci_sample(6)
 @pytest.mark.sample(4)
 @pytest.mark.parametrize("seed", range(20))
-def test_no_notice_of_a_job_has_a_value_of_a_generated_instance(job, seed):
+def test_no_secret_of_a_generated_instance_reaches_a_log(site, seed):
+    def lose_write(request):
+        if request.method == "POST":
+            raise httpx.ReadTimeout("lost")
+
     rng = random.Random(seed)
-    fields = random_instance(rng) | {"service_id": "db", "instance_id": "db-1", "region_id": "lab"}
+    name = f"{socket.gethostname()}-7"
+    fields = random_instance(rng) | {"service_id": "db", "instance_id": name, "region_id": "lab", "ip": "127.0.0.9"}
+    fields["url"] = rng.choice(("pg://ann:s3cret@127.0.0.1:1/", "http://127.0.0.1:1/s3cret?a=s3cret", "unix:///s3cret"))
     fields["tags"] = [f"{text}s3cret" for text in ("", "name=", *fields["tags"])]
-    fields["metadata"] = {name: f"s3cret{value}" for name, value in {"a": "", **fields["metadata"]}.items()}
-    write(Path("team"), instances=[fields])
-    for command in ("unregister", "register --url tcp://127.0.0.1:1", "register --url tcp://127.0.0.1:1 --permanent"):
-        job.run("apply -f team --adopt")
-        printed = stderr_of(job, f"{command} db db-1 --region lab")
-        assert "To restore it" in printed
-        assert "s3cret" not in printed
-
-
-def test_a_job_is_not_shown_the_values_of_a_consul_service(job):
-    body = {"Name": "web", "ID": "w", "Address": "127.0.0.1", "Port": 80, "Tags": ["s3cret"], "Meta": {"a": "s3cret"}}
-    assert job.api.send("PUT", "/v1/agent/service/register", body=body, headers=ADMIN).status_code == 200
-    printed = stderr_of(job, "unregister web w")
-    assert ('{"a": "xxxxx"}' in printed, "s3cret" in printed) == (True, False)
+    fields["metadata"] = {f"s3cret{name}": f"s3cret{value}" for name, value in {"a": "", **fields["metadata"]}.items()}
+    fields["checks"] = [{"type": "http", "url": "http://127.0.0.1:1/s3cret", "headers": {"X-Key": "s3cret"}}]
+    write(Path("team"), instances=[fields | {"port": 1}])
+    register = "register db --url tcp://127.0.0.1:7"
+    for line, code in (
+        (f"unregister db {name}", 0),
+        (f"unregister db {name}", 5),
+        (register, 1),
+        (f"{register} --force", 0),
+        (f"{register} --force --permanent", 0),
+    ):
+        site.run("apply -f team --adopt")
+        with pytest.MonkeyPatch.context() as patch:
+            if code == 5:
+                patch.setattr(site, "before_request", lose_write)
+            assert "s3cret" not in in_log(site, f"{line} --region lab", code)
 
 
 def test_secrets_of_checks_become_variables(site, monkeypatch):
@@ -233,69 +297,48 @@ def test_secrets_of_checks_become_variables(site, monkeypatch):
     write(Path("team"), instances=[instance(checks=checks)])
     site.run("apply -f team")
     before = stored_checks(site)
-    printed = stderr_of(site, "unregister db db-1")
+    printed = in_terminal(site, "unregister db db-1")
     assert "s3cret" not in printed
     assert dict(before[0][0].headers)["Authorization"] not in printed
-    for shown, stored in zip(json.loads(steps_in(printed)[0])["instances"][0]["checks"], before[0], strict=True):
+    for shown, stored in zip(tomllib.loads(file_in(printed))["instances"][0]["checks"], before[0], strict=True):
         if isinstance(shown["url"], dict):
             monkeypatch.setenv(shown["url"]["env"], stored.url)
         for name, value in stored.headers:
             monkeypatch.setenv(shown["headers"][name]["env"], value)
+    assert '"URL"' in printed
     restore(site, printed)
     assert stored_checks(site) == before
 
 
-def test_a_change_of_only_a_hidden_url_is_reported(site):
-    site.run(f"{DB} --permanent --check http=http://127.0.0.1:1/a?x=1")
-    assert "changed: checks" in site.run(f"{DB} --permanent --check http=http://127.0.0.1:1/b?x=1")
+def test_a_definition_that_export_refuses_is_not_shown(site, monkeypatch):
+    site.run(f"{DB} --permanent --check http=http://127.0.0.1:1/s3cret")
+    handle = site._handle
+
+    def unverified(request):
+        response = handle(request)
+        if request.url.params.get("section") != "instances":
+            return response
+        return httpx.Response(200, json=json.loads(response.read()) | {"unverified": ["instance db/db-1"]})
+
+    monkeypatch.setattr(site, "_handle", unverified)
+    assert "may contain a secret" in site.run("export", 1)
+    assert in_terminal(site, "unregister db db-1").endswith("This removed the permanent instance db-1 of db.\n")
 
 
-@pytest.mark.parametrize("fields", [{}, {"health_check_url": "http://127.0.0.1:1/?x=s3cret"}])
-def test_credentials_in_other_urls_are_masked(site, fields):
-    url = "postgres://ann:s3@cret@127.0.0.1:1/?sslmode=require&password=s3cret"
-    write(Path("team"), instances=[instance(url=url, metadata={"replica": url}, **fields)])
-    site.run("apply -f team")
-    printed = stderr_of(site, "unregister db db-1")
-    assert "cret" not in printed.replace("the secret", "")
-    assert "postgres://ann:xxxxx@127.0.0.1:1/?sslmode=require&password=xxxxx" in printed
+def test_each_region_of_an_instance_has_its_definition(site, monkeypatch):
+    monkeypatch.setattr(export, "PAGE_ROWS_MAX", 2)
+    for region in ("a", "b", "c", "lab", "z"):
+        site.run(f"{DB} --permanent --region '{region}' --zone 'in-{region}'")
+    for region in ("a", "lab"):
+        printed = assert_restores(site, f"unregister db db-1 --region {region}")
+        assert [each["zone_id"] for each in tomllib.loads(file_in(printed))["instances"]] == [f"in-{region}"]
+    assert_restores(site, "unregister db db-1")
 
 
-@pytest.mark.parametrize(
-    ("name", "template"),
-    [
-        *(("url", each) for each in ("https://{}@h/x", "postgres://u:{}@h/x", "http://h/?jwt={}&routing_key=a")),
-        *(("dsn", each) for each in ("host=x password={} port=1", "u:{}@tcp(h:1)/db", "Server=h;Pwd={};")),
-        *((each, "{}") for each in ("password", "db.apiKey", "AUTH_TOKEN")),
-    ],
-)
-def test_a_secret_in_metadata_is_masked_and_nothing_else(name, template):
-    secret = "s3cret" if template.startswith("https") else "s3/cr+et"
-    assert quoting.masked_metadata(name, template.format(secret)) == template.format(quoting.MASK)
-
-
-@pytest.mark.parametrize(
-    "text", ["http://h:8080/a@b", "postgres://ann@h/x", "ann@corp.example", "mailto:a@b", "a=b c=d"]
-)
-def test_other_metadata_is_not_masked(text):
-    assert quoting.masked_metadata("routing_key", text) == text
-
-
-def test_the_number_of_notices_is_limited(site, monkeypatch):
-    monkeypatch.setattr(notice, "LOSSES_SHOWN_MAX", 2)
-    for region in "abcde":
-        site.run(f"{DB} --permanent --region {region}")
-    printed = stderr_of(site, "unregister db db-1")
-    assert len(steps_in(printed)) == 2
-    assert printed.endswith("3 more are not shown.\n")
-
-
-def test_an_instance_without_a_definition_gets_a_shorter_notice(site):
+def test_an_instance_without_a_definition_is_only_named(site):
     body = {"Name": "web", "ID": "w", "Address": "127.0.0.1", "Port": 80, "Tags": ["a"], "Check": {"TTL": "60s"}}
     assert site.api.send("PUT", "/v1/agent/service/register", body=body, headers=ADMIN).status_code == 200
-    printed = stderr_of(site, "unregister web w")
-    assert "could not be read: ttl" in printed
-    restore(site, printed)
-    assert [(each["instance_id"], each["tags"]) for each in exported(site)["instances"]] == [("w", ["a"])]
+    assert in_terminal(site, "unregister web w") == "This removed the permanent instance w of web.\n"
 
 
 @pytest.mark.parametrize("status", [400, 403, 404, 503, None])
@@ -311,8 +354,24 @@ def test_a_failing_read_changes_neither_the_effect_nor_stdout(site, monkeypatch,
 
     site.run("token create shop --right read")
     monkeypatch.setattr(site, "_handle", failing)
-    assert site.run("token delete shop") == "deleted token shop\n"
+    assert in_terminal(site, "token delete shop") == "This removed the token shop.\n"
+    assert site.stdout == "deleted token shop\n"
     assert site.node.registry.tokens.get("shop") is None
+
+
+def test_a_large_service_is_read_only_until_the_deadline(site, monkeypatch):
+    def slow(request):
+        if request.url.path == "/api/apply/definitions":
+            pages.append(request)
+            time.sleep(0.05)
+
+    write(Path("team"), instances=[instance(f"i{number}") for number in range(20)])
+    site.run("apply -f team")
+    monkeypatch.setattr(export, "PAGE_ROWS_MAX", 1)
+    monkeypatch.setattr(removals, "READ_S_MAX", 0.1)
+    pages, site.before_request = [], slow
+    assert in_terminal(site, "unregister db i9") == "This removed the permanent instance i9 of db.\n"
+    assert len(pages) <= 2
 
 
 def test_an_unknown_outcome_says_what_may_be_gone(site):
@@ -322,35 +381,38 @@ def test_an_unknown_outcome_says_what_may_be_gone(site):
 
     site.run(f"{DB} --permanent")
     site.before_request = lose_write
-    assert "may have replaced or removed the permanent instance" in site.run("unregister db db-1", 5)
-    assert json.loads(site.run("unregister db db-1 --json", 5))["code"] == "unknown-outcome"
+    assert "may have replaced or removed the permanent instance" in in_terminal(site, "unregister db db-1", 5)
+    assert json.loads(in_terminal(site, "unregister db db-1 --json", 5))["code"] == "unknown-outcome"
 
 
 @pytest.mark.slow
 def test_a_read_that_times_out_prints_nothing():
     """In a process of its own, because pytest catches the client's log."""
-    with socket.create_server(("127.0.0.1", 0)) as silent:
+    with socket.create_server(("127.0.0.1", 0)) as silent, terminal() as (stream, received):
         server = f"--server=127.0.0.1:{silent.getsockname()[1]}"
         command = [ARTEMIS, "token", "delete", "shop", server, "--timeout=1s", "--json"]
-        done = subprocess.run(command, capture_output=True, check=False)
-    assert json.loads(done.stderr)["code"] == "unknown-outcome"
+        subprocess.run(command, stderr=stream, check=False)
+    assert json.loads(received.result())["code"] == "unknown-outcome"
 
 
 def test_json_keeps_stdout_and_quiet_saves_the_read(site):
     site.run("failover set db --to eu")
-    assert "To restore it" in stderr_of(site, "failover set db --to ap --json")
+    assert "To restore it" in in_terminal(site, "failover set db --to ap --json")
     assert json.loads(site.stdout)["existed"]
     methods = []
     site.before_request = lambda request: methods.append(request.method)
-    assert site.run("failover unset db --quiet") == ""
+    assert in_terminal(site, "failover unset db --quiet") == ""
     assert methods == ["POST"]
 
 
-def test_the_printed_command_goes_to_the_same_cluster(site):
-    site.run("failover set db --to eu")
+def test_a_suggested_command_goes_to_the_same_cluster(site):
+    site.run("kv put k/a 1")
+    revision = site.node.registry.revision
+    site.run("kv put k/a 2")
     Path("a b").write_text("s3cret")
-    printed = stderr_of(site, "--server 127.0.0.1:1 failover unset db --token-file 'a b'")
-    assert steps_in(printed) == ["artemis failover set db --to eu --min-up 1 --server 127.0.0.1:1 --token-file 'a b'"]
+    server = "http://ann:s3cret@127.0.0.1:1,127.0.0.1:2"
+    printed = in_log(site, f"--server {server} kv restore k/ --to {revision} --dry-run --token-file 'a b'")
+    assert printed.endswith(" --server http://xxxxx@127.0.0.1:1,127.0.0.1:2 --token-file 'a b'\n")
 
 
 @pytest.mark.skipif(not shutil.which("bash"), reason="requires bash")
@@ -367,10 +429,10 @@ def test_a_shell_reads_the_words_that_were_quoted():
 def routes(site):
     found = site.get("traffic?service=db")
     shares = {
-        (each["name"], group["group_id"], group.get("zone_id")): (round(group["share"], 2), group.get("new_weight"))
+        (each["name"], group["group_id"], group.get("zone_id")): round(group["share"], 2)
         for each in found["rules"]
         for group in each["groups"]
-        if group["share"] or group.get("new_weight")
+        if group["share"]
     }
     return shares, sorted((each["group_id"], each.get("zone_id", "")) for each in found["out"])
 
@@ -378,7 +440,7 @@ def routes(site):
 @pytest.mark.sample(4)
 @pytest.mark.ci_sample(10)
 @pytest.mark.parametrize("seed", range(40))
-def test_the_notice_restores_a_generated_rule(site, seed):
+def test_the_definition_restores_a_generated_rule(site, seed):
     rng = random.Random(seed)
     name, groups = rng.choice(("canary", "colors")), ["blue", "it's", rng.choice(("-x", "a=b"))]
     zones = rng.choice(([""], ["z1"], ["z1", "z2"], ["", "z1"]))
@@ -387,98 +449,13 @@ def test_the_notice_restores_a_generated_rule(site, seed):
     write(Path("team"), instances=members)
     site.run("apply -f team")
 
-    def set_rule(weights, *flags):
-        words = [f"{group}={weight}" for group, weight in zip(groups, weights, strict=True)]
-        return shlex.join(("rule", "set", "--reason", "r", *flags, "--", "db", name, *words))
-
-    site.run(set_rule((rng.randint(1, 9), rng.randint(1, 9), 0)))
-    if zones[0] and rng.random() < 0.5:
-        site.run(set_rule((1, 30, 2), "--stage"))
-    assert_restores(site, f"rule delete db {name} --reason r", routes)
-
-
-def test_a_rule_that_flags_cannot_express_is_restored_and_the_steps_of_a_deploy_are_silent(site):
-    write(Path("team"), instances=[instance(group, group_id=group) for group in ("a", "c@d")])
-    site.run("apply -f team")
-    for line in "canary set db c@d 10", "canary set db c@d 20", "pull-out db a", "bring-back db a":
-        assert_silent(site, f"{line} --reason r")
-    assert "restored.json" in assert_restores(site, "rule delete db canary --reason r", routes)
-
-
-def test_an_election_is_restored(site):
-    site.run(f"{DB} --permanent")
-    site.run("primary enable db")
-    assert "The primary was db-1" in assert_restores(site, "primary disable db", exported)
-    assert "primary" not in steps_in(stderr_of(site, "unregister db db-1"))[0]
-
-
-@pytest.mark.parametrize("policy", ["db --to ap,eu --min-up 3 --reason 'a b'", "'*' --to eu --always"])
-def test_a_failover_policy_is_restored(site, policy):
-    def policies(site):
-        return [{**each, "at": None} for each in site.get("failover")["services"]]
-
-    site.run(f"failover set {policy}")
-    assert_silent(site, "failover unset other")
-    assert_restores(site, f"failover unset {policy.split()[0]}", policies)
-    assert_restores(site, f"failover set {policy.split()[0]} --to ap", policies)
-
-
-@pytest.mark.parametrize("services", ["--all", "--service a* --service 'b*'"])
-def test_an_export_is_restored(site, services):
-    def exports(site):
-        return site.get("regions")["exports"]
-
-    site.run(f"region export us {services} --url http://127.0.0.1:1")
-    assert_restores(site, "region export us --service c* --update", exports)
-    for line in ("region unexport us", "token delete export-us"):
-        before = exports(site)
-        (step,) = steps_in(stderr_of(site, line))
-        site.run(f"{step.removeprefix('artemis ')} --url http://127.0.0.1:1")
-        assert exports(site) == before
-
-
-def test_an_import_is_restored(site):
-    def imports(site):
-        site.wait(0)
-        return {it["name"]: (it["urls"], it["pinned"], it["instances_max"]) for it in site.get("regions")["imports"]}
-
-    Path("INVITATION").write_text(json.dumps({"version": 1, **invitation("us")}))
-    for _ in range(2):
-        assert_silent(site, "region import INVITATION --url http://127.0.0.2:1 --instances-max 7")
-    for line in ("region import INVITATION", "region remove us"):
-        assert invitation("us")["token"] not in assert_restores(site, line, imports)
-
-
-@pytest.mark.parametrize(
-    "flags",
-    [
-        "--right operate --service a* --exact-service b --read-service c* --days 30",
-        "--read-keys '*' --write-keys 'a b/' --locks 'x**' --certificate --force",
-        "--right read --issuer corp --claim groups=a=b --claim sub=-c",
-    ],
-)
-def test_a_token_is_restored(site, monkeypatch, flags):
-    def tokens(site):
-        return site.get("tokens")["tokens"]
-
-    monkeypatch.setattr(time, "time", lambda: NOW_MS / 1000)
-    site.post("issuers/add", **issuer("corp"))
-    site.run(f"token create shop {flags}")
-    secret = site.stdout.strip() or "no secret"
-    for line in ("token delete shop", "token create shop --right admin --force"):
-        assert secret not in assert_restores(site, line, tokens)
-
-
-def test_an_issuer_is_restored(site):
-    def issuers(site):
-        return site.get("issuers")["issuers"]
-
-    Path("JWKS_FILE").write_text(json.dumps(issuer("corp")["jwks"]))
-    add = "issuer add corp --url urn:test --jwks-file JWKS_FILE --audience a"
-    for _ in range(2):
-        assert_silent(site, f"{add} --audience 'b c' --name-claim email")
-    assert_restores(site, f"{add} --force", issuers)
-    assert_restores(site, "issuer remove corp", issuers)
+    words = [
+        f"{group}={weight}" for group, weight in zip(groups, (rng.randint(1, 9), rng.randint(1, 9), 0), strict=True)
+    ]
+    site.run(shlex.join(("rule", "set", "--reason", "r", "--", "db", name, *words)))
+    before = routes(site)
+    assert_restores(site, f"rule delete db {name} --reason r")
+    assert routes(site) == before
 
 
 RUN = "run db --url tcp://127.0.0.1:{port} --instance {name} -- sh -c '{script}'"
@@ -501,7 +478,7 @@ def test_run_starts_its_program_and_then_announces_what_it_replaces(site, port, 
     site.run(f"{DB} --permanent")
     site.before_request = before_request
     script = f"touch started; {WAIT_FOR.format('registered')}"
-    printed = site.run(RUN.format(port=port, name=name, script=script))
+    printed = in_terminal(site, RUN.format(port=port, name=name, script=script))
     assert ("This will replace the permanent instance db-1 of db" in printed) == is_replaced
 
 
@@ -516,7 +493,7 @@ def test_run_forwards_signals_and_exits_while_the_notice_is_being_read(site, por
     site.before_request = hang
     script = f'trap "exit 7" USR1; {WAIT_FOR.format("reading")}; kill -USR1 $PPID; {WAIT_FOR.format("never")}'
     try:
-        site.run(RUN.format(port=port, name="db-1", script=script), 7)
+        in_terminal(site, RUN.format(port=port, name="db-1", script=script), 7)
         (reader,) = [each for each in threading.enumerate() if each.name == "notice"]
     finally:
         has_ended.set()
@@ -538,11 +515,11 @@ def test_the_previous_files_restore_a_prune_with_its_set(site, monkeypatch):
     write(Path("next"), set="team", keys=[kept])
     site.run("apply -f previous")
     before = exported(site), site.keys()
-    assert_silent(site, "apply -f next --prune --yes --dry-run", 1)
+    assert "restore" not in site.run("apply -f next --prune --yes --dry-run", 1)
     for _ in range(2):  # the second prune finds that the set owns them again
         printed = site.run("apply -f next --prune --yes")
         assert "- instance db/db-1" in printed
         assert "To restore the 6 pruned objects, apply the previous files" in printed
         assert "kv undo" not in printed
-        assert_silent(site, "apply -f previous")
+        assert "restore" not in site.run("apply -f previous")
         assert (exported(site), site.keys()) == before

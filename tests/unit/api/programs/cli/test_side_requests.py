@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from artemis import client
-from artemis.api.programs.cli import api_client, tools
+from artemis.api.programs.cli import api_client, removals, tools
 from artemis.api.protocols.common.deployment import of_http_settings
 from artemis.api.service.access.auth import Authorizer
 from tests.support.applying import SETTINGS, Site
@@ -65,6 +65,7 @@ COMMANDS = (
     "token update other --right read",
     "token delete other",
     "issuer remove other",
+    "team delete other",
     "member remove n9",
 )
 
@@ -86,6 +87,7 @@ def site(monkeypatch, capsys, tmp_path):
 
     # From here on, commands build their clients and send their tokens as usual.
     site.credentials = {}
+    monkeypatch.setattr(removals, "stderr_is_terminal", lambda: True)  # only then are definitions read
     monkeypatch.setattr(api_client, "_new_client", new_client)
     transport = httpx.MockTransport(site._handle)
     monkeypatch.setattr(client, "ArtemisClient", partial(client.ArtemisClient, transport=transport))

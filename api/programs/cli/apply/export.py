@@ -1,4 +1,4 @@
-"""The names of the variables in an export.
+"""Turns the cluster's listings into the content of an export, and names the variables in it.
 
 The cluster generates a name for each value that came from a variable. ``export`` writes the original name instead
 where that is unambiguous. ``apply`` accepts the generated name too.
@@ -11,12 +11,40 @@ from typing import Any
 
 from artemis.api.common.apply.definitions import Definition, Key, PermanentInstance
 from artemis.api.common.apply.references import key_reference, url_reference
+from artemis.api.common.text import counted
+from artemis.api.programs.cli.output import CommandError
 from artemis.checks.definitions import INSTANCE_CHECKS_MAX
 
 Row = dict[str, Any]
 
 
-def restore_originals(sections: Mapping[str, list[Row]], hidden: Sequence[Row], *, with_values: bool) -> None:
+class Export:
+    """Collects the pages of ``/api/apply/definitions``, which must be read with ``hidden=true``."""
+
+    def __init__(self) -> None:
+        self._sections: dict[str, list[Row]] = {}
+        self._unverified: list[str] = []
+        self._hidden: list[Row] = []
+
+    def add(self, section: str, page: Mapping[str, Any]) -> None:
+        if page["definitions"]:
+            self._sections.setdefault(section, []).extend(page["definitions"])
+        self._unverified += page["unverified"]
+        self._hidden += page["hidden"]
+
+    def finish(self, *, with_values: bool) -> dict[str, list[Row]]:
+        """Return the definitions by section. Raises ``CommandError`` if they might show a secret by accident."""
+        if self._unverified and not with_values:
+            raise CommandError(
+                f"{counted(len(self._unverified), 'object')} may contain a secret in clear, such as "
+                f"{self._unverified[0]}: an older version has applied them, and did not record their variables. Apply "
+                "their files again, or export --with-values"
+            )
+        _restore_originals(self._sections, self._hidden, with_values=with_values)
+        return self._sections
+
+
+def _restore_originals(sections: Mapping[str, list[Row]], hidden: Sequence[Row], *, with_values: bool) -> None:
     """Replace the generated references in an export by the original ones, or by their values."""
     by_reference: dict[str, list[Row]] = {}
     values: dict[str, set[str]] = {}
@@ -24,13 +52,13 @@ def restore_originals(sections: Mapping[str, list[Row]], hidden: Sequence[Row], 
         by_reference.setdefault(each["reference"], []).append(each)
         values.setdefault(each["variable"], set()).add(each["value"])
 
-    places = [(key, "value") for key in sections.get("keys", ())]
-    places += [(check, "url") for instance in sections.get("instances", ()) for check in instance.get("checks", ())]
-    for row, field in places:
+    slots = [(key, "value") for key in sections.get("keys", ())]
+    slots += [(check, "url") for instance in sections.get("instances", ()) for check in instance.get("checks", ())]
+    for row, field in slots:
         reference = row.get(field)
         if not isinstance(reference, dict) or not by_reference.get(reference["env"]):
             continue
-        # Very long keys may share a generated name. ``hidden`` and ``places`` have the same order, so take the first.
+        # Very long keys may share a generated name. ``hidden`` and ``slots`` have the same order, so take the first.
         original = by_reference[reference["env"]].pop(0)
         variable = original["variable"]
         if with_values:

@@ -1,11 +1,10 @@
-"""Formats commands and documents that are safe to print and to paste into a shell."""
+"""Formats commands that are safe to print and to paste into a shell."""
 
 from __future__ import annotations
 
-import json
 import re
 import shlex
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 
 import click
 from click.core import ParameterSource
@@ -13,21 +12,9 @@ from click.core import ParameterSource
 from artemis.api.programs.cli.api_client import is_pipe
 from artemis.api.programs.cli.options import options
 
-MASK = "xxxxx"
-
 Flag = tuple[str, object]
 """The name of an option, and its value. True stands for a switch. None and False leave the option out."""
 
-_SECRET_WORDS = "pass|pwd|secret|token|jwt|credential|(?:api|access|private)[_.-]?key"
-_SECRET_NAME = re.compile(_SECRET_WORDS, re.IGNORECASE)
-_SECRETS = (
-    # A URL's password, which may contain an unescaped /. The lookahead keeps ``host:8080/a@b`` from matching.
-    re.compile(r"(://[^/?#:\s]*:)(?!\d+[/?#])\S+(?=@)"),
-    re.compile(r"(?i)(https?://)[^/?#:\s]+(?=@)"),  # a token in place of the user
-    re.compile(r"^([\w.-]+:)(?!//)\S+(?=@\w+\()"),  # user:password@tcp(host), for Go's MySQL driver
-    re.compile(rf"(?i)((?:^|[?&;\s])[\w.-]*(?:{_SECRET_WORDS})[\w.-]*=)[^&;#\s]+"),
-    re.compile(r"(?i)([?&;](?:key|code|[\w.-]*(?:sig|auth)[\w.-]*)=)[^&;#]+"),
-)
 _CONNECTION_OPTIONS = ("server", "token_file", "cacert", "cert", "key")
 
 
@@ -42,34 +29,6 @@ def command_line(command: str, arguments: Sequence[str], flags: Iterable[Flag] =
     has_dash = any(argument.startswith("-") for argument in arguments)
     words = [*words, "--", *arguments] if has_dash else [*arguments, *words]
     return " ".join(("artemis", command, *map(_quoted, words)))
-
-
-def repeated(name: str, values: Iterable[object]) -> list[Flag]:
-    """Return an option once for each value."""
-    return [(name, value) for value in values]
-
-
-def document_line(document: Mapping[str, object]) -> str:
-    """Return JSON on one line. It escapes what a shell expands in double quotes, in case it is pasted into one."""
-
-    def escaped(character: str) -> str:
-        if character in "$`!":
-            return f"\\u{ord(character):04x}"
-        return character if character.isprintable() else json.dumps(character)[1:-1]
-
-    return "".join(map(escaped, json.dumps(document, ensure_ascii=False)))
-
-
-def masked_url(text: str) -> str:
-    """Mask the credentials in a URL or connection string, and the parameters that are named like secrets."""
-    for pattern in _SECRETS:
-        text = pattern.sub(rf"\g<1>{MASK}", text)
-    return text
-
-
-def masked_metadata(name: str, value: str) -> str:
-    """Mask a value whose name is that of a secret, or else the credentials in it."""
-    return MASK if value and _SECRET_NAME.search(name) else masked_url(value)
 
 
 def _quoted(word: str) -> str:
@@ -95,7 +54,8 @@ def _connection_flags() -> list[Flag]:
     while context is not None:
         given.update(n for n in _CONNECTION_OPTIONS if context.get_parameter_source(n) == ParameterSource.COMMANDLINE)
         context = context.parent
-    values = options()._asdict() | {"server": ",".join(map(masked_url, options().server))}
+    server = re.sub(r"[^/,]*@", "xxxxx@", ",".join(options().server))  # a URL may have a user and a password
+    values = options()._asdict() | {"server": server}
     # A name such as /dev/fd/63 means nothing to a later command.
     given -= {name for name in given if name != "server" and is_pipe(getattr(options(), name))}
     return [(name.replace("_", "-"), values[name]) for name in _CONNECTION_OPTIONS if name in given]
