@@ -116,7 +116,7 @@ def apply(paths: tuple[str, ...], set_name: str | None, by: str | None, yes: boo
             # other's objects.
             raise click.UsageError(
                 f"--prune requires the name of the set, in --set or in the field set of a file. Without one, these "
-                f"files were applied as the set {name!r}, like any others in a place of that name"
+                f"files were applied as the set {name!r}, like any others in a file or directory of that name"
             )
     objects = Objects(**files.definitions)  # type: ignore[arg-type]
     request = ApplyRequest(set=name, objects=objects, by=by or user_name(), **flags)

@@ -52,13 +52,13 @@ def _restore_originals(sections: Mapping[str, list[Row]], hidden: Sequence[Row],
         by_reference.setdefault(each["reference"], []).append(each)
         values.setdefault(each["variable"], set()).add(each["value"])
 
-    slots = [(key, "value") for key in sections.get("keys", ())]
-    slots += [(check, "url") for instance in sections.get("instances", ()) for check in instance.get("checks", ())]
-    for row, field in slots:
+    targets = [(key, "value") for key in sections.get("keys", ())]
+    targets += [(check, "url") for instance in sections.get("instances", ()) for check in instance.get("checks", ())]
+    for row, field in targets:
         reference = row.get(field)
         if not isinstance(reference, dict) or not by_reference.get(reference["env"]):
             continue
-        # Very long keys may share a generated name. ``hidden`` and ``slots`` have the same order, so take the first.
+        # Very long keys may share a generated name. ``hidden`` and ``targets`` have the same order, so take the first.
         original = by_reference[reference["env"]].pop(0)
         variable = original["variable"]
         if with_values:

@@ -27,7 +27,7 @@ _HARMLESS_FILE = re.compile(r".*\.(md|rst|bak|orig|rej|swp|tmp)|[^.]*|(?!.*\.(to
 
 
 class FileError(NamedTuple):
-    """An error, with as much of its place as is known."""
+    """An error, with as much of its location as is known."""
 
     file: str
     line: int | None
@@ -35,12 +35,12 @@ class FileError(NamedTuple):
     message: str
 
     def __str__(self) -> str:
-        place = self.file if self.line is None else f"{self.file}:{self.line}"
-        return ": ".join(filter(None, (place, self.field, self.message)))
+        location = self.file if self.line is None else f"{self.file}:{self.line}"
+        return ": ".join(filter(None, (location, self.field, self.message)))
 
 
 class Source(NamedTuple):
-    """The place of a definition."""
+    """The location of a definition."""
 
     file: str
     document: Document
@@ -58,7 +58,7 @@ class Source(NamedTuple):
         return FileError(self.file, line, _field_name(path), message)
 
     @property
-    def place(self) -> str:
+    def location(self) -> str:
         return f"{self.file}:{self.document.line_of(self.path)}"
 
 
@@ -140,8 +140,8 @@ class FileSet:
             return
         if not text.strip():
             self.blank.append(file)
-        documents, flaws = formats.parse(text, SUFFIXES[file.suffix.lower()], self._budget)
-        self.errors += [FileError(str(file), flaw.line, _field_name(flaw.path), flaw.message) for flaw in flaws]
+        documents, errors = formats.parse(text, SUFFIXES[file.suffix.lower()], self._budget)
+        self.errors += [FileError(str(file), each.line, _field_name(each.path), each.message) for each in errors]
         documents = list(map(_without_extensions, documents))
         defined_before = len(self.sources)
         for document in documents:
@@ -190,8 +190,8 @@ class FileSet:
         The cluster generates a variable name for each exported secret. If that variable is set, it takes precedence.
         """
         generated = {
-            place: generated_variables(sections[str(place[0])][place[1]], names, self._environment)
-            for place, names in _by_definition(variables).items()
+            path: generated_variables(sections[str(path[0])][path[1]], names, self._environment)
+            for path, names in _by_definition(variables).items()
         }
         return {path: name for path in variables if (name := generated[path[:2]].get(_field_name(path[2:])))}
 
@@ -199,7 +199,7 @@ class FileSet:
         if self.set_source is None:
             self.set_name, self.set_source = name, source
         elif name != self.set_name:
-            message = f"is {name!r} here, but {self.set_name!r} in {self.set_source.place}; apply each set by itself"
+            message = f"is {name!r} here, but {self.set_name!r} in {self.set_source.location}; apply each set by itself"
             self.errors.append(source.error("", message))
 
     def _define(self, section: str, definition: Definition, source: Source) -> None:
@@ -211,7 +211,7 @@ class FileSet:
         ref = definition.ref()
         first = self._first_sources.setdefault(ref, source)
         if first is not source:
-            self.errors.append(source.error("", f"{label_of(ref)} is defined twice, also in {first.place}"))
+            self.errors.append(source.error("", f"{label_of(ref)} is defined twice, also in {first.location}"))
         self.sources[f"{section}[{len(self.definitions[section])}]"] = source
         self.definitions[section].append(definition)
 

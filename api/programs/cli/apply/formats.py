@@ -30,8 +30,8 @@ class Unquoted(str):
     """A YAML scalar without quotes. Its field decides whether it is text, so ``no`` and ``1.10`` stay as written."""
 
 
-class Flaw(NamedTuple):
-    """Something wrong in a file."""
+class ParseError(NamedTuple):
+    """A syntax error or a repeated key."""
 
     line: int | None
     path: Path
@@ -47,21 +47,23 @@ class Document(NamedTuple):
         return next((self.lines[path[:end]] for end in range(len(path), -1, -1) if path[:end] in self.lines), 1)
 
 
-Parsed = tuple[list[Document], list[Flaw]]
+Parsed = tuple[list[Document], list[ParseError]]
 
 
 def parse(text: str, format_name: str, budget: ParseBudget | None = None) -> Parsed:
     """The documents in a text, and its syntax errors and repeated keys."""
     parsers = {"toml": _parse_toml, "yaml": _parse_yaml, "json": _parse_json}
     try:
-        documents, flaws = parsers[format_name](text, budget or ParseBudget())
+        documents, errors = parsers[format_name](text, budget or ParseBudget())
     except LimitExceeded as exc:
-        return [], [Flaw(None, (), str(exc))]
+        return [], [ParseError(None, (), str(exc))]
     except ValueError:  # Python limits the number of digits that ``int`` converts
-        return [], [Flaw(None, (), "has a number with thousands of digits")]
+        return [], [ParseError(None, (), "has a number with thousands of digits")]
     if not documents:
-        flaws = [flaw._replace(message=flaw.message + _likely_cause(text, flaw.line, format_name)) for flaw in flaws]
-    return documents, flaws
+        errors = [
+            error._replace(message=error.message + _likely_cause(text, error.line, format_name)) for error in errors
+        ]
+    return documents, errors
 
 
 def _likely_cause(text: str, line: int | None, format_name: str) -> str:
@@ -92,7 +94,7 @@ def _parse_toml(text: str, budget: ParseBudget) -> Parsed:
         key = _TOML_KEY.match(lines[line - 1])
         if message.startswith("Cannot overwrite a value"):
             message = "is given twice"
-        return [], [Flaw(line, () if key is None else (key[1] or key[2],), _lowered(message))]
+        return [], [ParseError(line, () if key is None else (key[1] or key[2],), _lowered(message))]
 
 
 def _parse_json(text: str, budget: ParseBudget) -> Parsed:
@@ -100,13 +102,13 @@ def _parse_json(text: str, budget: ParseBudget) -> Parsed:
     try:
         value = json.loads(text)
     except json.JSONDecodeError as exc:
-        return [], [Flaw(exc.lineno, (), f"{_lowered(exc.msg).removesuffix(' at')} in column {exc.colno}")]
+        return [], [ParseError(exc.lineno, (), f"{_lowered(exc.msg).removesuffix(' at')} in column {exc.colno}")]
     lines, repeated = json_lines(text)
     return [Document(value, lines)], [_repeated(path, line, earlier) for path, line, earlier in repeated]
 
 
-def _repeated(path: Path, line: int, earlier_line: int) -> Flaw:
-    return Flaw(line, path, f"is given twice, also in line {earlier_line}")
+def _repeated(path: Path, line: int, earlier_line: int) -> ParseError:
+    return ParseError(line, path, f"is given twice, also in line {earlier_line}")
 
 
 class _Loader(YamlLoader):
@@ -121,7 +123,7 @@ class _YamlTree:
     """Turns the nodes of YAML documents into values."""
 
     def __init__(self) -> None:
-        self.flaws: list[Flaw] = []
+        self.errors: list[ParseError] = []
 
     def document(self, node: yaml.Node) -> Document:
         lines: Lines = {(): node.start_mark.line + 1}
@@ -132,7 +134,7 @@ class _YamlTree:
         if node.tag not in (_UNTAGGED, f"{_TAG}str", f"{_TAG}seq", f"{_TAG}map"):
             tag = node.tag.replace(_TAG, "!!")
             advice = "; use value_base64" if tag == "!!binary" else "; put text that begins with ! in quotes"
-            self.flaws.append(Flaw(node.start_mark.line + 1, path, f"YAML tags are not supported{advice}"))
+            self.errors.append(ParseError(node.start_mark.line + 1, path, f"YAML tags are not supported{advice}"))
         if isinstance(node, yaml.ScalarNode):
             return Unquoted(node.value) if node.tag == _UNTAGGED else node.value
         if isinstance(node, yaml.SequenceNode):
@@ -153,15 +155,17 @@ class _YamlTree:
         for key, value in node.value:
             line = key.start_mark.line + 1
             if not isinstance(key, yaml.ScalarNode):
-                self.flaws.append(Flaw(line, path, "a name must be text; put a value that begins with { in quotes"))
+                self.errors.append(
+                    ParseError(line, path, "a name must be text; put a value that begins with { in quotes")
+                )
             elif key.value == "<<" and key.tag == _UNTAGGED:
                 for source in _as_list(value):
                     if isinstance(source, yaml.MappingNode):
                         sources.append(source)
                     else:
-                        self.flaws.append(Flaw(line, (*path, "<<"), "must be a mapping, or a list of mappings"))
+                        self.errors.append(ParseError(line, (*path, "<<"), "must be a mapping, or a list of mappings"))
             elif key.value in own:
-                self.flaws.append(_repeated((*path, key.value), line, own[key.value][0].start_mark.line + 1))
+                self.errors.append(_repeated((*path, key.value), line, own[key.value][0].start_mark.line + 1))
             else:
                 own[key.value] = key, value
         merged: dict[str, tuple[yaml.Node, yaml.Node]] = {}
@@ -174,13 +178,15 @@ def _parse_yaml(text: str, budget: ParseBudget) -> Parsed:
     tree = _YamlTree()
     try:
         nodes = yaml.compose_all(text, partial(_Loader, budget=budget))  # type: ignore[arg-type]
-        return [tree.document(node) for node in nodes], tree.flaws
+        return [tree.document(node) for node in nodes], tree.errors
     except yaml.MarkedYAMLError as exc:
         line = None if exc.problem_mark is None else exc.problem_mark.line + 1
         context = "" if exc.context_mark is None else f", {exc.context} in line {exc.context_mark.line + 1}"
-        return [], [Flaw(line, (), f"{exc.problem}{context}")]
+        return [], [ParseError(line, (), f"{exc.problem}{context}")]
     except yaml.reader.ReaderError as exc:
-        return [], [Flaw(text.count("\n", 0, exc.position) + 1, (), "has a control character, which YAML forbids")]
+        return [], [
+            ParseError(text.count("\n", 0, exc.position) + 1, (), "has a control character, which YAML forbids")
+        ]
 
 
 def _as_list(node: yaml.Node) -> list[yaml.Node]:

@@ -185,14 +185,14 @@ def hint_incomplete(found: Mapping[str, Any], since_ms: int) -> None:
 @single_option("--ip", metavar="IP[:PORT]", help="All local instances that are or were at this address.")
 @click.option("--region", metavar="REGION", help="Region of the client that does not find the instance.")
 @click.option("--zone", metavar="ZONE", help="Zone of the client that does not find the instance.")
-def why(service: str, instance: str, **place: str | None) -> None:
+def why(service: str, instance: str, **filters: str | None) -> None:
     """Explain why clients do not get an INSTANCE of SERVICE. Without INSTANCE, explain all that are unavailable.
 
     Example: artemis why orders
     """
-    if bool(service) == bool(place["ip"]):
+    if bool(service) == bool(filters["ip"]):
         raise click.UsageError("give SERVICE, with or without INSTANCE, or --ip")
-    found = read("why", service=service or None, instance=instance or None, **place)
+    found = read("why", service=service or None, instance=instance or None, **filters)
     show(found, [printable(("" if instance else _prefix(each)) + each["text"]) for each in found["reasons"]])
     if found["truncated"]:
         hint("There are more. Name one INSTANCE of a SERVICE.")

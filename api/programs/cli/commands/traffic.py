@@ -252,15 +252,12 @@ def _located(target: Row, params: Row, rows: list[Row]) -> Row:
     if params["region"] is not None:
         located["region_id"] = params["region"]
         rows = [row for row in rows if canonical(row.get("region_id")) == canonical(params["region"])]
-    places = ["region"]
-    if "group_id" in target:
-        places.append("zone")
-    for place in places:
-        field = f"{place}_id"
+    for option in ("region", "zone") if "group_id" in target else ("region",):
+        field = f"{option}_id"
         found = [] if field in located else _values(rows, field)
         if len(found) > 1:
             raise click.UsageError(
-                f"the instances are in the {place}s {', '.join(map(repr, found))}; choose one with --{place}"
+                f"the instances are in the {option}s {', '.join(map(repr, found))}; choose one with --{option}"
             )
         if found:
             located[field] = found[0]

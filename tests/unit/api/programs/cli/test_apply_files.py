@@ -229,8 +229,8 @@ def test_the_command_prints_each_error_and_warns_of_a_file_that_it_ignores(monke
 def test_any_text_survives_each_format(metadata):
     content = {"instances": [{"metadata": metadata, "port": 1}]}
     for name in "toml", "yaml", "json":
-        (document,), flaws = formats.parse(formats.dump(content, name), name)
-        assert (document.value["instances"][0]["metadata"], flaws) == (metadata, [])
+        (document,), errors = formats.parse(formats.dump(content, name), name)
+        assert (document.value["instances"][0]["metadata"], errors) == (metadata, [])
         assert {path[3] for path in document.lines if len(path) == 4} == set(metadata)
 
 

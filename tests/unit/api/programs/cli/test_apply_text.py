@@ -81,8 +81,8 @@ def test_only_control_characters_need_base64_and_every_export_reads_back(text):
     assert (key.value is None) == has_control
     content = {"keys": [as_written(key)], "metadata": {f"a{text}": text}}
     for name in FORMATS:
-        (document,), flaws = formats.parse(formats.dump(content, name), name)
-        assert (document.value, flaws) == (content, [])
+        (document,), errors = formats.parse(formats.dump(content, name), name)
+        assert (document.value, errors) == (content, [])
 
 
 def test_a_change_of_only_a_space_or_a_joiner_is_visible():
