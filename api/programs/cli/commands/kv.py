@@ -309,8 +309,11 @@ def import_keys(file: str, force: bool) -> None:
     with progress_bar("Checking", is_measured=False, delay_s=DELAY_S):
         content = read_export(file, drop_scopes=force)
         plan = plan_import(content.steps, content.valueless, force=force)
-    for warning in content.warnings:
-        warn(warning)
+    if content.locked:
+        warn(
+            "Sessions are not kept, so locked keys become ordinary keys that never expire. "
+            f"This affects {len(content.locked)} of the keys, such as {content.locked[0]!r}."
+        )
     total, written = len(content.steps), 0
     revisions: list[int] = []
     try:

@@ -157,10 +157,8 @@ def _read_entries(keys: set[str], *, with_values: bool) -> dict[str, Row]:
     # Short pages bound the other keys that are read along with each wanted one. Many keys get full pages instead,
     # because a request for each of them would take longer than listing what lies between them.
     limit = limits.PAGE_ROWS_MAX if len(keys) >= MANY_KEYS else min(len(keys), SHORT_PAGE_ROWS)
-    for permitted in (
-        *sorted(write_prefixes()),
-        "",
-    ):  # keys are left for "" only if the cluster does not enforce access
+    # Keys are left for "" only if the cluster does not enforce access.
+    for permitted in (*sorted(write_prefixes()), ""):
         if covered := [key for key in unread if key.startswith(permitted)]:
             rows = _list_from_each(covered, limit, with_values=with_values)
             found |= {each["key"]: each for each in rows if each["key"] in keys}

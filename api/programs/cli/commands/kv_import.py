@@ -35,7 +35,8 @@ class Export(NamedTuple):
     """The content of a file."""
 
     steps: list[Put]
-    warnings: list[str]
+    locked: list[str]
+    """The keys that a session held when they were exported."""
     valueless: set[str]
     """The keys whose value in the file is null or missing. Consul writes an empty value that way."""
 
@@ -78,7 +79,8 @@ def parse_export(data: bytes, *, drop_scopes: bool = False) -> Export:
             "it and other keys may have its name; nothing was changed. To import it there, use --force"
         )
     valueless = {entry.step.key for entry in entries if not entry.has_value}
-    return Export([entry.step for entry in entries], _warnings(entries), valueless)
+    locked = [entry.step.key for entry in entries if entry.is_locked]
+    return Export([entry.step for entry in entries], locked, valueless)
 
 
 def _collision(entry: _Entry, earlier: _Entry, earlier_number: int) -> InvalidInput:
@@ -87,16 +89,6 @@ def _collision(entry: _Entry, earlier: _Entry, earlier_number: int) -> InvalidIn
         here, there = (each.scope or "the default namespace" for each in (entry, earlier))
         rule += f"; here in {here} and there in {there}, but Artemis has one key space, so rename one of them"
     return InvalidInput("key", rule)
-
-
-def _warnings(entries: list[_Entry]) -> list[str]:
-    warnings = []
-    if locked := [entry for entry in entries if entry.is_locked]:
-        warnings.append(
-            "Sessions are not kept, so locked keys become ordinary keys that never expire. "
-            f"This affects {len(locked)} of the keys, such as {locked[0].step.key!r}."
-        )
-    return warnings
 
 
 def _parse_entry(row: object) -> _Entry:

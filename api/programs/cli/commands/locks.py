@@ -262,9 +262,7 @@ def enable(service: str) -> None:
     """
     result = write("primaries/enable", {"service_id": service}).content
     chosen = result["primary"]["instance_id"]
-    text = (
-        f"{chosen} is the primary of {service}" if chosen else f"{service} gets a primary once an instance is available"
-    )
+    text = f"{chosen} is the primary of {service}" if chosen else f"{service} gets a primary once an instance serves"
     show(result, [printable(text)])
 
 

@@ -74,9 +74,7 @@ def save(file: str, stale: bool) -> None:
     Example: artemis snapshot save artemis.backup --token-file /var/lib/artemis/admin-token
     """
     summary = _download(file, "stale" if stale else "linearizable")
-    facts = f"{summary['size_bytes']} bytes"
-    if "digest" in summary:
-        facts = f"revision {summary['revision']}, {facts}, digest {summary['digest']}"
+    facts = f"revision {summary['revision']}, {summary['size_bytes']} bytes, digest {summary['digest']}"
     name = "to standard output" if file == STANDARD else file
     show(summary, [f"saved {name}: {facts}"], stderr=file == STANDARD)
 

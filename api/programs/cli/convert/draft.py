@@ -61,7 +61,7 @@ class Draft:
     def report(self) -> object:
         """Return the output of ``--json``. The values of skipped keys are omitted, because they may be passwords."""
         report = {"source": self.source, "settings": self.settings, "left": self.skipped, "remarks": self.remarks}
-        return json.loads(json.dumps(report, default=_to_json))
+        return msgspec.to_builtins(report, enc_hook=str)
 
     def guess_url(self, port: int | str) -> Url:
         """Return a URL with this machine's host name, for input that does not say how clients reach the node."""
@@ -124,10 +124,6 @@ class Draft:
 
 def _member_id(address: Address) -> str:
     return address.lower().replace("[", "v6-").replace("]", "").replace(":", "-")
-
-
-def _to_json(value: object) -> object:
-    return msgspec.structs.asdict(value) if isinstance(value, ConvertedSetting) else str(value)
 
 
 def _toml(value: object) -> str:
