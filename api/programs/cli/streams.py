@@ -1,4 +1,4 @@
-"""File arguments for which ``-`` means standard input or output."""
+"""Reads and writes the files that arguments and options name. In most, ``-`` means standard input or output."""
 
 from __future__ import annotations
 
@@ -7,16 +7,20 @@ import shutil
 import stat
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, TypeVar
 
 import click
 
-from artemis.api.config.file_reading import read_stream
+from artemis.api.config.file_reading import read_file, read_stream
 from artemis.api.programs.cli.output import EXIT_USAGE, CommandError
 from artemis.common.byte_source import ByteSource
+from artemis.common.text_files import decode_text
+from artemis.errors import InvalidInput
+
+T = TypeVar("T")
 
 STANDARD = "-"
 FILE_OR_DASH = click.Path(dir_okay=False, allow_dash=True)
@@ -53,6 +57,19 @@ def read_input(file: str, bytes_max: int) -> bytes:
             return read_stream(stream, bytes_max)
     except OSError as exc:
         raise CommandError(f"{input_name(file)}: cannot be read: {exc.strerror}", EXIT_USAGE) from exc
+
+
+def read_option_file(option: str, path: Path, parse: Callable[[str], T]) -> T:
+    """Parse the text file of an option. Raises ``CommandError``."""
+    try:
+        return parse(decode_text(read_file(path)))
+    except OSError as exc:
+        problem = exc.strerror
+    except InvalidInput as exc:
+        problem = exc.rule
+    except ValueError as exc:
+        problem = str(exc)
+    raise CommandError(f"{option} {path}: {problem}", EXIT_USAGE)
 
 
 @contextmanager

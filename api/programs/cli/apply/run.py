@@ -19,7 +19,6 @@ from artemis.api.common.text import counted
 from artemis.api.programs.cli import api_client
 from artemis.api.programs.cli.apply import report
 from artemis.api.programs.cli.apply.files import FileError, FileSet
-from artemis.api.programs.cli.apply.pruning import prune_doubts
 from artemis.api.programs.cli.options import options
 from artemis.api.programs.cli.output import (
     EXIT_FORBIDDEN,
@@ -40,6 +39,7 @@ from artemis.errors import ArtemisError
 
 ERRORS_SHOWN_MAX = 200
 NAMES_SHOWN_MAX = 5
+PATHS_SHOWN_MAX = 10
 LARGE_APPLY_CHANGES = 500
 """An apply with more changes gets its progress bar at once."""
 STALLED_ROUNDS_MAX = 100
@@ -62,6 +62,23 @@ def cluster_error(exc: ArtemisError) -> CommandError:
     if error.code == "http-413":
         return CommandError(f"the set is too large for one request ({error.message}); split it", EXIT_USAGE)
     return CommandError(error.message, EXIT_UNAVAILABLE, error.code) if error.exit_code == EXIT_NO else error
+
+
+def _prune_doubts(files: FileSet, plan: ApplyResult) -> list[str]:
+    """The reasons to doubt that the deletions of a plan are intended.
+
+    The command decides this, because the cluster sees only the definitions, and not the files, which may be incomplete.
+    """
+    deleted = sum(change.action == "delete" for change in plan.changes)
+    if not deleted:
+        return []
+    causes = [f"{path} defines nothing and may have lost its content" for path in files.without_definitions]
+    causes += [f"{path} may have definitions, but is not read" for path in files.ignored]
+    doubts = [f"{cause}; --prune deletes {counted(deleted, 'object')}" for cause in causes[:PATHS_SHOWN_MAX]]
+    existing = plan.unchanged + sum(change.action != "create" for change in plan.changes)
+    if deleted > 1 and 2 * deleted >= existing:
+        doubts.append(f"--prune deletes {deleted} of the {existing} objects of the set; are all its files named?")
+    return doubts
 
 
 class Run:
@@ -124,7 +141,7 @@ class Run:
         """Refuse a doubtful prune without ``--yes``. A dry run lists it, with the doubts."""
         if self._request.prune_all or self._yes:
             return
-        self._prune_doubts = prune_doubts(self._files, plan)
+        self._prune_doubts = _prune_doubts(self._files, plan)
         if self._request.dry_run:
             for doubt in self._prune_doubts:
                 warn(f"{doubt} (requires --yes)")

@@ -8,10 +8,10 @@ import click
 import orjson
 
 from artemis.api.programs.cli.api_client import REQUEST_ID, allow_long_requests, read, write, write_guarded
-from artemis.api.programs.cli.option_files import read_option_file
 from artemis.api.programs.cli.options import FILE, CliGroup, not_blank
 from artemis.api.programs.cli.output import EXIT_USAGE, CommandError, hint, show, table, time_of, warn
 from artemis.api.programs.cli.removals import notice_of
+from artemis.api.programs.cli.streams import read_option_file
 from artemis.api.programs.repeatable_options import repeatable_option
 from artemis.common.text_files import parse_token
 

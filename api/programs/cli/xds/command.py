@@ -11,9 +11,9 @@ from typing import Any
 import click
 import msgspec
 
-from artemis.api.programs.cli.option_files import read_option_file
 from artemis.api.programs.cli.options import FILE, CliCommand, not_blank, seconds
 from artemis.api.programs.cli.output import EXIT_USAGE, CommandError, show, warn
+from artemis.api.programs.cli.streams import read_option_file
 from artemis.api.programs.cli.xds.servers import Caller, xds_members, xds_servers
 from artemis.api.protocols.xds.messages import SERVICE_CONFIG_KEY, TOKEN_KEY
 from artemis.api.protocols.xds.service_config import (
