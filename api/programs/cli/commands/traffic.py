@@ -252,7 +252,8 @@ def _located(target: Row, params: Row, rows: list[Row]) -> Row:
     if params["region"] is not None:
         located["region_id"] = params["region"]
         rows = [row for row in rows if canonical(row.get("region_id")) == canonical(params["region"])]
-    for option in ("region", "zone") if "group_id" in target else ("region",):
+    inferred = ("region", "zone") if "group_id" in target else ("region",)
+    for option in inferred:
         field = f"{option}_id"
         found = [] if field in located else _values(rows, field)
         if len(found) > 1:
