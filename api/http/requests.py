@@ -103,7 +103,7 @@ class HeaderSummary:
         """Whether the client starts a watch from this read."""
         self.read: Any = None
         self.write: Any = None
-        """``read`` and ``write``: the options of a request without a query, once ``OptionReader`` has parsed them."""
+        """``read`` and ``write``: the options of the request, once ``OptionReader`` has parsed them."""
         self.parsed: dict[Callable[[ApiRequest], Any], Any] = {}
         """The results of ``ApiRequest.parsed``."""
 
