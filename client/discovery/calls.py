@@ -22,6 +22,9 @@ from 32 KiB on."""
 SERVICES_PARAMETER = "&services="
 WATCHING = {"x-artemis-watching": "true"}
 """Marks a read from which a watch starts, so that the node does not report the client as a slow poller."""
+NO_RULE = "rule=none"
+"""The query of a read that gets all instances. In the Java dialect, a node's default is to apply the canary rule. This
+client applies rules itself, and updates its cache from watches, which show all instances."""
 
 
 class ServiceCalls:
@@ -59,15 +62,15 @@ class ServiceCalls:
         if starts_watch:
             headers |= WATCHING
         parse = make_parser(wire.ServicesResponse, accept)
-        path = wire.LOOKUP_PATH if rule is None else f"{wire.LOOKUP_PATH}?{urlencode({'rule': rule})}"
+        query = NO_RULE if rule is None else urlencode({"rule": rule})
+        path = f"{wire.LOOKUP_PATH}?{query}"
         return self.factory.new_call(f"lookup of {service_id!r}", path, parse, body, headers=headers)
 
     def services(self, consistency: Consistency, max_stale_ms: int | None) -> Call[Services]:
         body = wire.encode_scope(self._region_id, self._zone_id)
         headers = self.factory.consistency_headers(consistency, max_stale_ms)
-        return self.factory.new_call(
-            "lookup of all services", wire.SERVICES_PATH, responses.parse_services, body, headers=headers
-        )
+        path = f"{wire.SERVICES_PATH}?{NO_RULE}"
+        return self.factory.new_call("lookup of all services", path, responses.parse_services, body, headers=headers)
 
     def poll(
         self, names: Sequence[str] | None, revision: int, wait_ms: int, *, reloads: bool = False
@@ -94,7 +97,7 @@ class ServiceCalls:
             body = wire.encode_lookup(names, self._region_id, self._zone_id)
         return self.factory.new_call(
             _describe_watch(names),
-            path,
+            f"{path}?{NO_RULE}",
             responses.parse_services,
             body,
             headers=self.factory.consistency_headers(consistency) | WATCHING,

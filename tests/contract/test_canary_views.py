@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 
+import httpx
 import pytest
 
 from artemis.api.common.foreign.consul import Service
@@ -11,6 +12,7 @@ from artemis.api.protocols.common.deployment import of_config
 from artemis.api.protocols.consul.canary import with_share
 from artemis.api.protocols.eureka import routes as eureka_routes
 from artemis.api.service.discovery.routing import Share
+from artemis.client import ArtemisClient
 from tests.support.http import Api
 from tests.support.linked_node import SETTINGS, LinkedNode, at, put
 from tests.support.name_server import name_server
@@ -225,13 +227,36 @@ def test_an_empty_rule_name_is_refused():
     assert (response.status_code, "rule: must" in response.text) == (400, True)
 
 
-def test_monitoring_and_the_python_client_see_a_canary_without_a_share():
+def test_monitoring_and_the_python_client_of_0_9_0_see_a_canary_without_a_share():
     linked = orders()
     set_canary(linked, 0)
     assert len(linked.api.get("/api/discovery/prometheus").json()) == 3
     assert java(linked, x_artemis_timeout_ms="1000") == java(linked, "rule=none") == {STABLE_1, STABLE_2, NEXT}
     reasons = linked.api.get("/api/why?service=orders").json()["reasons"]
     assert [each["instance_id"] for each in reasons if each["code"] == "no-share"] == ["db-3"]
+
+
+def test_the_python_client_sees_a_canary_without_a_share_even_without_its_timeout_header():
+    linked = orders()
+    set_canary(linked, 0)
+
+    def without_timeout(request):
+        headers = {name: value for name, value in request.headers.items() if name != "x-artemis-timeout-ms"}
+        headers["accept-encoding"] = "identity"
+        response = linked.api.send(
+            request.method, request.url.raw_path.decode(), content=request.content, headers=headers
+        )
+        return httpx.Response(response.status_code, headers=response.headers, content=response.content)
+
+    def ips(service):
+        return {each.ip for each in service.instances}
+
+    with ArtemisClient(["http://node.test"], transport=httpx.MockTransport(without_timeout)) as client:
+        found = [client.lookup("orders"), *client.services().services]
+        for names in (["orders"], None):
+            found += next(iter(client.watch(names))).services
+        assert list(map(ips, found)) == [{STABLE_1, STABLE_2, NEXT}] * 4
+        assert ips(client.lookup("orders", rule="canary")) == {STABLE_1, STABLE_2}
 
 
 def test_a_lookup_of_one_instance_follows_the_share():

@@ -235,10 +235,10 @@ def _rule(request: DialectRequest) -> str:
     """Return the name of the route rule to apply. Instances to which it gives no traffic are omitted from the response.
 
     The default for Java clients is the canary rule, because they cannot split traffic by weight. Other clients get no
-    rule by default, because they may update their caches from watches, which show all instances. That includes the
-    Python client, which uses the Java dialect and applies rules itself. It is recognized by the timeout header, which
-    it always sends and no Java client does.
+    rule by default, because they may update their caches from watches, which show all instances.
     """
+    # The test of the header serves only the Python client of 0.9.0, which uses the Java dialect without ``rule=none``.
+    # Nothing else identifies that client: it always sends a timeout, and no Java client does.
     is_java = not request.dialect.strict and TIMEOUT_MS not in request.raw_headers
     return read_rule(request.query, CANARY if is_java else NO_RULE)
 
