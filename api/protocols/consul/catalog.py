@@ -205,7 +205,7 @@ class CatalogRoutes:
         if not request.parameters.keys().isdisjoint(_SELECTING_PARAMETERS):
             return await self._selected_services(request)
         describe = partial(self._names_content, request)
-        read = await self._queries.blocking(request, describe=describe, names=self._names)
+        read = await self._queries.blocking_names(request, self._names, describe)
         revision = await self._names.of(read.region).refresh(read.min_revision)
         self._queries.region_of(read.region)  # the import may have been removed meanwhile
         body = await self._deps.responses.get(describe(read.region, None), gzip=request.summary.accepts_gzip)

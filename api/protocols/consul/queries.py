@@ -6,11 +6,12 @@ keep what they had. ``?dc=`` names this cluster's region, or an imported one, wh
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from functools import partial
 from http import HTTPStatus
 from typing import NamedTuple
 
+from msgspec import Struct
 from msgspec.structs import replace
 from starlette.exceptions import HTTPException
 
@@ -31,11 +32,10 @@ from artemis.api.protocols.consul.decoding import NO_CONNECT, NO_NAMESPACES
 from artemis.api.protocols.consul.fields import nanoseconds_of
 from artemis.api.protocols.consul.service_names import ServiceNameLists, ServiceNames
 from artemis.api.protocols.consul.waits import Wait
-from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.context import Deadline
-from artemis.api.service.discovery.consistency import ReadOptions, ReadResult, is_current
+from artemis.api.service.discovery.consistency import ReadOptions, ReadResult
 from artemis.api.service.discovery.feed import NodeTopic
-from artemis.api.service.discovery.rounds import SharedRounds
+from artemis.api.service.discovery.rounds import SharedRound, SharedRounds
 from artemis.changes import IMPORTED, LOCAL
 from artemis.consensus.status import ServingStatus
 from artemis.model import canonical
@@ -46,8 +46,6 @@ STALE = ReadOptions("stale", 0, None, Deadline(1))
 DIGEST_INSTANCES_MAX = 5_000
 """Above this many instances, a blocking query returns on every change instead of comparing digests of its body. Most
 changes affect such a response anyway."""
-SHARED_ROUND_WAIT_S_MIN = 1.0
-"""A query with a shorter wait has its own quorum round first. A shared one might not end within the wait."""
 OUTDATED_WAIT_S_MAX = 2.0
 """Up to this ``wait``, ``catalog/services`` also waits for a client that has the current body, but an old index.
 
@@ -60,6 +58,15 @@ _LEVELS = {"linearizable": b"consistent", "stale": b"stale"}
 
 Describe = Callable[[str | None, str | None], Content]
 """(``BlockingRead.region``, ``BlockingRead.service_id``) -> the body of the response."""
+
+
+class _Subject(Struct, frozen=True, gc=False):
+    """What a read of the catalog names. The first two fields are those of ``BlockingRead``."""
+
+    region: str | None
+    service_id: str | None
+    imported_from: str | None
+    """The region that ``dc`` or the id of the service names."""
 
 
 class BlockingRead(NamedTuple):
@@ -157,12 +164,11 @@ class Queries:
 
     def __init__(self, deps: Dependencies) -> None:
         self._deps = deps
-        self._responses = deps.responses
         self._catalog = deps.layer.catalog
         self._imports = deps.layer.imports
         self.datacenter = deps.settings.region_id or REGION
         default = ReadOptions("linearizable", 0, None, deps.options.default_deadline, may_fall_back=True)
-        self._rounds = SharedRounds(deps.layer.consistency, default)
+        self._rounds = SharedRounds(deps.node, deps.layer.consistency, default)
 
     def datacenters(self) -> list[str]:
         """This cluster's region, and then the imported ones by name."""
@@ -208,35 +214,125 @@ class Queries:
         verify(request.grant)  # the token's read scope may have changed during the wait
         return read
 
-    async def blocking(
+    def blocking(
         self,
         request: ApiRequest,
         service: str | None = None,
         *,
         describe: Describe | None = None,
         also: Describe | None = None,
-        names: ServiceNameLists | None = None,
         passing: bool | None = None,
-    ) -> BlockingRead:
+    ) -> Awaitable[BlockingRead]:
         """A read of the catalog. If the request names the current index, it waits for a change first.
 
         ``service``: wait only for changes of this service and of nodes.
         ``describe``: keep waiting through changes that leave this body the same.
         ``also``: a body that is not sent, but whose changes end the wait too.
-        ``names``: the body is one of these lists, which report their own changes.
         ``passing``: whether the client asked only for passing instances. It is only recorded, for the list of readers.
         """
-        query = request.parameters
         wait_ms, known = request.parsed(self._wait_and_index)
-        wait = Wait(self._deps, request, wait_ms) if known else None
+        if not known:
+            return self._read_now(request, service, passing)
+        return self._wait_for_body(request, Wait(self._deps, request, wait_ms), known, service, passing, describe, also)
 
-        # Have the quorum round now, unless it can run during the wait.
-        read = None
-        if wait is None or not self._may_share_round(request, service, wait, known):
-            read = await self._wait_for_read(request, seen_revision=known - 1)
-            if wait is not None and read.level == "stale":
-                wait.restart()  # a member that lags has the whole wait to catch up
+    def blocking_names(
+        self, request: ApiRequest, lists: ServiceNameLists, describe: Describe
+    ) -> Awaitable[BlockingRead]:
+        """As ``blocking``, for one of the ``lists`` of all services, which report their own changes."""
+        wait_ms, known = request.parsed(self._wait_and_index)
+        if not known:
+            return self._read_now(request)
+        return self._wait_for_names(request, Wait(self._deps, request, wait_ms), known, lists, describe)
 
+    def _wait_and_index(self, request: ApiRequest) -> tuple[int, int]:
+        return self.wait_ms(request.parameters), known_index(request.parameters)
+
+    async def _read_now(
+        self, request: ApiRequest, service: str | None = None, passing: bool | None = None
+    ) -> BlockingRead:
+        """Serve a request without an index."""
+        read = await self._wait_for_read(request)
+        return self._result(request, read, self._begin_read(request, service, passing, watching=False))
+
+    async def _wait_for_body(
+        self,
+        request: ApiRequest,
+        wait: Wait,
+        known: int,
+        service: str | None,
+        passing: bool | None,
+        describe: Describe | None,
+        also: Describe | None,
+    ) -> BlockingRead:
+        """Wait until the index exceeds the ``known`` one, and the digest of a body differs."""
+        read = await self._round_before_wait(request, wait, known, service)
+        subject = self._begin_read(request, service, passing, watching=True)
+        index = partial(self._consul_index, subject.service_id, subject.imported_from)
+        if self._is_from_another_cluster(known) or index() > known:
+            return self._result(request, read or await self._wait_for_read(request), subject)
+
+        quorum_round = read or self._rounds.join()
+        watched = None if subject.service_id is None else [canonical(subject.service_id)]
+        nodes = _node_topic(subject.service_id, subject.imported_from)
+        bodies = partial(self._compared_bodies, request, subject.service_id, subject.region, (describe, also))
+        await wait.for_other_body(watched, subject.region, nodes, index, bodies)
+        if describe is not None:
+            await wait.for_expiry(describe(subject.region, subject.service_id))
+        return await self._read_after_wait(request, wait, quorum_round, subject)
+
+    async def _wait_for_names(
+        self, request: ApiRequest, wait: Wait, known: int, lists: ServiceNameLists, describe: Describe
+    ) -> BlockingRead:
+        """Wait until the list of services may differ from that at the ``known`` index."""
+        read = await self._round_before_wait(request, wait, known, None)
+        subject = self._begin_read(request, None, None, watching=True)
+        names = lists.of(subject.region)
+        if not await self._has_current_names(request, wait, known, names, subject):
+            return self._result(request, read or await self._wait_for_read(request), subject)
+
+        quorum_round = read or self._rounds.join()
+        await wait.for_other_names(names, subject.region)
+        await wait.for_expiry(describe(subject.region, None))
+        return await self._read_after_wait(request, wait, quorum_round, subject)
+
+    async def _has_current_names(
+        self, request: ApiRequest, wait: Wait, known: int, names: ServiceNames, subject: _Subject
+    ) -> bool:
+        """Whether the client has the current list of services. The result holds until the caller's next await."""
+        if self._is_from_another_cluster(known):
+            return False
+        if self._consul_index(None, subject.imported_from) > known and wait.wait_s > OUTDATED_WAIT_S_MAX:
+            return False
+        await names.refresh()
+        return not names.may_differ_since(known - 1, request.grant.read_scope)
+
+    def _is_from_another_cluster(self, known: int) -> bool:
+        """Whether an index is too high. Ask after ``_round_before_wait``, which rules out that this member lags."""
+        return known > _index_of(self._catalog.revision)
+
+    async def _round_before_wait(
+        self, request: ApiRequest, wait: Wait, known: int, service: str | None
+    ) -> ReadResult | None:
+        """Have the quorum round of a blocking query now. Returns None instead if it can share one during its wait."""
+        if self._rounds.may_share(
+            request.parsed(self.read_options),
+            wait.wait_s,
+            seen_revision=known - 1,
+            names_other_region=not self._is_own_datacenter(request.parameters.get("dc")),
+            service_id=service,
+            scope=request.grant.read_scope,
+        ):
+            return None
+        read = await self._wait_for_read(request, seen_revision=known - 1)
+        if read.level == "stale":
+            wait.restart()  # a member that lags has the whole wait to catch up
+        return read
+
+    def _begin_read(
+        self, request: ApiRequest, service: str | None, passing: bool | None, *, watching: bool
+    ) -> _Subject:
+        """Resolve the datacenter and the service of a request, check that it may read them, and record the reader."""
+        query = request.parameters
         region = self.region_of(query.get("dc"))
         if service is not None and region is not None:
             service = f"{service}@{region}"
@@ -247,81 +343,27 @@ class Queries:
         if service is not None:
             request.grant.follow((service,))
             # Record the reader before the wait, which may last for minutes.
-            self._deps.readers.record(request, "consul", (service,), watching=known > 0, passing=passing)
+            self._deps.readers.record(request, "consul", (service,), watching=watching, passing=passing)
+        return _Subject(region, service, named)
 
-        listed = None if names is None else names.of(region)
-        if wait is None or not await self._has_to_wait(request, service, named, listed, wait, known):
-            return self._result(request, read or await self._wait_for_read(request), service, region)
-
-        earlier = read or self._rounds.join()
-        if listed is not None:
-            await wait.for_other_names(listed, region)
-        else:
-            watched = None if service is None else [canonical(service)]
-            index = partial(self._consul_index, service, named)
-            bodies = partial(self._compared_bodies, request, service, region, (describe, also))
-            await wait.for_other_body(watched, region, _node_topic(service, named), index, bodies)
-        if describe is not None:
-            await wait.for_expiry(describe(region, service))
-
-        confirmed = earlier.revision if isinstance(earlier, ReadResult) else await earlier.finish()
+    async def _read_after_wait(
+        self, request: ApiRequest, wait: Wait, quorum_round: ReadResult | SharedRound, subject: _Subject
+    ) -> BlockingRead:
+        """Read once the query's ``quorum_round`` has ended: its own from before the wait, or a shared one."""
+        confirmed = quorum_round.revision if isinstance(quorum_round, ReadResult) else await quorum_round.finish()
         if confirmed is None:  # the shared round has failed, so the query has its own, or gets its error
             confirmed = (await self._wait_for_read(request)).revision
         read = await self.read_again()
         verify(request.grant)
-        self.region_of(query.get("dc"))  # the import may have been removed during the wait
-        return self._result(request, read, service, region, confirmed if wait.has_expired else None)
-
-    def _wait_and_index(self, request: ApiRequest) -> tuple[int, int]:
-        return self.wait_ms(request.parameters), known_index(request.parameters)
-
-    def _may_share_round(self, request: ApiRequest, service: str | None, wait: Wait, known: int) -> bool:
-        """Whether a query may begin to wait on the local state, before its quorum round.
-
-        It may not if the round could decide whether it is refused: a lagging member may not know its index, its
-        datacenter or its permission yet, and a member without a leader may have to refuse at once.
-        """
-        if request.parsed(self.read_options) != self._rounds.options or wait.wait_s < SHARED_ROUND_WAIT_S_MIN:
-            return False
-        status = self._deps.node.serving_status()
-        return (
-            status.known_leader
-            and is_current(status)
-            and known <= _index_of(self._catalog.revision)
-            and self._is_own_datacenter(request.parameters.get("dc"))
-            and (service is None or may_read(request.grant.read_scope, service))
-        )
-
-    async def _has_to_wait(
-        self,
-        request: ApiRequest,
-        service: str | None,
-        named: str | None,
-        names: ServiceNames | None,
-        wait: Wait,
-        known: int,
-    ) -> bool:
-        """Whether the client has the current body. The result holds until the caller's next await."""
-        if known > _index_of(self._catalog.revision):
-            return False  # a quorum has confirmed that the index comes from another cluster
-        is_up_to_date = self._consul_index(service, named) <= known
-        if names is None:
-            return is_up_to_date
-        if not is_up_to_date and wait.wait_s > OUTDATED_WAIT_S_MAX:
-            return False
-        await names.refresh()
-        return not names.may_differ_since(known - 1, request.grant.read_scope)
+        self.region_of(request.parameters.get("dc"))  # the import may have been removed during the wait
+        return self._result(request, read, subject, confirmed if wait.has_expired else None)
 
     def _result(
-        self,
-        request: ApiRequest,
-        read: ReadResult,
-        service: str | None,
-        region: str | None,
-        min_revision: int | None = None,
+        self, request: ApiRequest, read: ReadResult, subject: _Subject, min_revision: int | None = None
     ) -> BlockingRead:
         """Describe the current state for a response."""
-        named = region or self._imports.region_named_by(service)
+        service = subject.service_id
+        named = subject.region or self._imports.region_named_by(service)  # a wait may have changed the imports
         scope = request.grant.pin_scope() if service is None else None
         if named is not None:
             imports = self._imports.of_regions([named], self._deps.options.read(request).max_stale_ms)
@@ -330,7 +372,7 @@ class Queries:
         else:
             imports = self._imports.of_services([service])
         index = self._consul_index(service, named)
-        return BlockingRead(read.with_imports(imports), index, region, service, min_revision)
+        return BlockingRead(read.with_imports(imports), index, subject.region, service, min_revision)
 
     def basis(
         self,

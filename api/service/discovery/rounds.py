@@ -11,11 +11,16 @@ from __future__ import annotations
 import asyncio
 from contextvars import Context
 
-from artemis.api.service.discovery.consistency import ReadConsistency, ReadOptions
+from artemis.access.scopes import ServiceScope
+from artemis.api.service.access.read_limits import may_read
+from artemis.api.service.discovery.consistency import ReadConsistency, ReadOptions, is_current
+from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.errors import Unavailable
 
 DELAY_S = 0.25
 """How long a round collects queries before it starts by itself."""
+WAIT_S_MIN = 1.0
+"""A query with a shorter wait has its own round first. A shared one might not end within the wait."""
 
 
 class SharedRound:
@@ -55,13 +60,40 @@ class SharedRound:
 class SharedRounds:
     """Hands out the next round for reads with the same ``options``."""
 
-    def __init__(self, consistency: ReadConsistency, options: ReadOptions) -> None:
+    def __init__(self, node: ReplicatedRegistry, consistency: ReadConsistency, options: ReadOptions) -> None:
+        self._node = node
         self._consistency = consistency
-        self.options = options
+        self._options = options
         self._next: SharedRound | None = None
+
+    def may_share(
+        self,
+        options: ReadOptions,
+        wait_s: float,
+        *,
+        seen_revision: int,
+        names_other_region: bool,
+        service_id: str | None,
+        scope: ServiceScope | None,
+    ) -> bool:
+        """Whether a query may begin to wait on the local state, and ``join`` a round instead of having its own first.
+
+        It may not if the round could decide whether it is refused. A member without a leader may have to refuse at
+        once. A lagging one may not know the revision that the client has seen, the region that it names, or that its
+        read limit (``scope``) covers the service. ``service_id`` is None for a query of all services.
+        """
+        if options != self._options or wait_s < WAIT_S_MIN or names_other_region:
+            return False
+        status = self._node.serving_status()
+        return (
+            status.known_leader
+            and is_current(status)
+            and seen_revision <= self._node.registry.revision
+            and (service_id is None or may_read(scope, service_id))
+        )
 
     def join(self) -> SharedRound:
         """Return a round that has not started yet."""
         if self._next is None or self._next.has_started:
-            self._next = SharedRound(self._consistency, self.options)
+            self._next = SharedRound(self._consistency, self._options)
         return self._next
