@@ -250,9 +250,7 @@ class Applications:
         if service is not None and record is not None:
             table, action = RoutingTable(service), _action_of(change)
         else:
-            lease = 0, change.revision, 0, change.clock_ms, 0
-            record = Record(change.encoded, key, key.instance_id, *lease, change.foreign, change.health)
-            table, action = EMPTY_TABLE, "DELETED"
+            record, table, action = _removed_record(change), EMPTY_TABLE, "DELETED"
         if change.source == "import":
             record = without_region(record, in_instance_id=False)
         return b"".join([self._line(each, action) for each in self._listed((record,), table, None)])
@@ -297,6 +295,22 @@ async def _count_statuses(batches: AsyncIterator[LineBatch]) -> Counter[int]:
 def _hash_of(counts: Counter[int]) -> str:
     """``apps__hashcode`` for the number of instances by the index of their status."""
     return "".join([f"{status}_{counts[code]}_" for code, status in enumerate(STATUSES) if counts[code]])
+
+
+def _removed_record(change: InstanceChange) -> Record:
+    """The record of an instance that is gone. It has no lease, and shows the time of the change as its last write."""
+    return Record(
+        change.encoded,
+        change.key,
+        change.key.instance_id,
+        lease_id=0,
+        revision=change.revision,
+        ttl_ms=0,
+        granted_ms=change.clock_ms,
+        deadline_ms=0,
+        foreign=change.foreign,
+        health=change.health,
+    )
 
 
 def _action_of(change: InstanceChange) -> Action | None:
