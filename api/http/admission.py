@@ -1,6 +1,6 @@
 """Authorization, method, audit and rate-limit checks that decide whether a request may reach its handler.
 
-Both the dispatcher and the plans of repeated heartbeats (``repeats.py``) run these checks.
+Both the dispatcher and the plans of repeated heartbeats (``repeated_heartbeats.py``) run these checks.
 """
 
 from __future__ import annotations

@@ -359,7 +359,7 @@ OMISSIONS_WITH_REGIONS = {
 }
 OMISSIONS_OF_PLANS = {
     "the access policy": (
-        "api.http.repeats:Repeater._current_body",
+        "api.http.repeated_reads:ReadRepeater._current_body",
         "self.policy_version() != read.policy_version",
         "False",
         "/v1/kv",

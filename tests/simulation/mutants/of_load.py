@@ -1,6 +1,6 @@
 """Planted bugs in scheduling and load shedding: one per rule, plus some that only the overload simulation detects."""
 
-from artemis.api.http.repeats import Repeater
+from artemis.api.http.repeated_heartbeats import HeartbeatRepeater
 from artemis.api.load.lane import Lane
 from artemis.api.load.meter import CpuShare
 from artemis.api.load.queue import Accounts, Turn, WorkQueue
@@ -280,15 +280,21 @@ def count_the_queue_against_a_heartbeat(patch):
 
 
 @mutant(
-    "P4", "repeats.Repeater._join", Named(REPEATS + "a_wait_for_scarce_cpu_does_not_shorten_the_timeout_of_a_repeat")
+    "P4",
+    "repeated_heartbeats.HeartbeatRepeater._join",
+    Named(REPEATS + "a_wait_for_scarce_cpu_does_not_shorten_the_timeout_of_a_repeat"),
 )
 def count_scarce_cpu_against_a_repeat(patch):
-    rewrite(patch, Repeater._join, "if lacks_cpu", "if False")
+    rewrite(patch, HeartbeatRepeater._join, "if lacks_cpu", "if False")
 
 
-@mutant("P4", "repeats.Repeater.wait", Named(REPEATS + "repeats_beyond_the_capacity_of_a_starved_process_are_shed"))
+@mutant(
+    "P4",
+    "repeated_heartbeats.HeartbeatRepeater.wait",
+    Named(REPEATS + "repeats_beyond_the_capacity_of_a_starved_process_are_shed"),
+)
 def accept_every_repeat(patch):
-    rewrite(patch, Repeater.wait, "self._is_beyond_capacity(heartbeat)", "False")
+    rewrite(patch, HeartbeatRepeater.wait, "self._is_beyond_capacity(heartbeat)", "False")
 
 
 @mutant(

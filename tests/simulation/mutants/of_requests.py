@@ -9,7 +9,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from artemis.api.http.repeats import RepeatedHeartbeat, Repeater
+from artemis.api.http.repeated_heartbeats import HeartbeatRepeater, RepeatedHeartbeat
+from artemis.api.http.repeated_reads import ReadRepeater
 from artemis.api.service.context import Deadline
 from artemis.consensus.dispatch import MessageDispatcher
 from artemis.consensus.engine import Engine
@@ -217,11 +218,11 @@ def rest_the_clock_while_a_link_is_late(patch: pytest.MonkeyPatch) -> None:
 FAST_PATH = Named("property/test_fast_path.py::test_the_fast_path_changes_no_result")
 
 
-@mutant("P4", "repeats.RepeatedHeartbeat.deadline", FAST_PATH)
+@mutant("P4", "repeated_heartbeats.RepeatedHeartbeat.deadline", FAST_PATH)
 def repeat_with_the_first_timeout(patch: pytest.MonkeyPatch) -> None:
     guarded = RepeatedHeartbeat.__init__
 
-    def storing_the_allowance(self: RepeatedHeartbeat, repeater: Repeater, *args: Any) -> None:
+    def storing_the_allowance(self: RepeatedHeartbeat, repeater: HeartbeatRepeater, *args: Any) -> None:
         guarded(self, repeater, *args)
         self.deadline = Deadline(self.deadline.extended_ms(repeater._node))
 
@@ -234,18 +235,22 @@ LOST_PERMISSION = Named(READS + "a_repeat_is_refused_when_its_caller_has_lost_th
 
 @mutant(
     "G4",
-    "repeats.Repeater.start_read",
+    "repeated_reads.ReadRepeater.start",
     Named(READS + "a_repeat_at_a_lagging_node_shows_what_another_node_has_acknowledged"),
 )
 def repeat_a_read_without_a_barrier(patch: pytest.MonkeyPatch) -> None:
-    rewrite(patch, Repeater.start_read, 'read.basis.options.consistency == "stale"', "True")
+    rewrite(patch, ReadRepeater.start, 'read.basis.options.consistency == "stale"', "True")
 
 
-@mutant("G4", "repeats.Repeater._confirm_reads", Named(READS + "reads_share_a_barrier_that_begins_after_their_arrival"))
+@mutant(
+    "G4",
+    "repeated_reads.ReadRepeater._confirm_reads",
+    Named(READS + "reads_share_a_barrier_that_begins_after_their_arrival"),
+)
 def join_a_barrier_that_has_begun(patch: pytest.MonkeyPatch) -> None:
-    rewrite(patch, Repeater._confirm_reads, "self._reads = []", "self._loop.call_later(1, reads.clear)")
+    rewrite(patch, ReadRepeater._confirm_reads, "self._reads = []", "self._loop.call_later(1, reads.clear)")
 
 
-@mutant("P3", "repeats.Repeater._current_body", LOST_PERMISSION)
+@mutant("P3", "repeated_reads.ReadRepeater._current_body", LOST_PERMISSION)
 def repeat_a_read_under_the_old_access_policy(patch: pytest.MonkeyPatch) -> None:
-    rewrite(patch, Repeater._current_body, "self.policy_version() != read.policy_version", "False")
+    rewrite(patch, ReadRepeater._current_body, "self.policy_version() != read.policy_version", "False")

@@ -293,7 +293,7 @@ async def test_repeats_beyond_the_capacity_of_a_starved_process_are_shed(names_t
     assert [responses(connections[name]) for name in "abc"] == [1] * 3
     assert connections["d"].transport.written.startswith(b"HTTP/1.1 503" if is_shed else b"HTTP/1.1 200")
     assert bool(server.config.resources.pressure.turned_away) == is_shed
-    assert not server.app.state.repeater.unanswered
+    assert not server.app.state.repeater.heartbeats.unanswered
     await server.close()
 
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from artemis.access.tokens import DeleteToken, PutToken, Token
 from artemis.api.config.settings import AccessSettings
-from artemis.api.http import repeats
+from artemis.api.http import repeated_reads
 from artemis.api.load.queue import ITERATION_S, WorkQueue
 from artemis.api.server import http_protocol, plans
 from artemis.api.service.access.authenticator import digest_of
@@ -146,11 +146,11 @@ async def test_a_worker_that_is_behind_catches_up_before_a_stale_read():
 async def test_after_a_slow_barrier_reads_wait_only_for_that_of_their_handler():
     server = Server()
     connection = await server.connect(LOOKUP, "a")
-    server.node.delay_ms = 2 * repeats.BARRIER_MS
+    server.node.delay_ms = 2 * repeated_reads.BARRIER_MS
     for barriers in (2, 1):
         before = server.node.barriers
         await server.send(connection, LOOKUP)
-        await asyncio.sleep(4 * repeats.BARRIER_MS / 1000)
+        await asyncio.sleep(4 * repeated_reads.BARRIER_MS / 1000)
         assert shows(connection.transport.written, b"a")
         assert server.node.barriers - before == barriers
     await server.close()
@@ -217,7 +217,7 @@ async def test_ever_new_requests_take_bounded_memory_and_leave_other_connections
 async def test_without_a_quorum_a_repeat_gets_its_response_as_soon_as_a_new_request(target):
     server, request = Server(consul=True), get(target)
     repeating, new = await server.connect(request, "a"), await server.connect(heartbeat("a"))
-    assert isinstance(repeating._plans.by_request[request], repeats.RepeatedRead)
+    assert isinstance(repeating._plans.by_request[request], repeated_reads.RepeatedRead)
 
     async def barrier(*, timeout_ms, extension_ms_max=0):
         await asyncio.sleep(timeout_ms / 1000)
