@@ -22,7 +22,7 @@ from artemis.api.protocols.consul.hosts import Hosts
 from artemis.api.protocols.consul.queries import BlockingRead, Queries, path_name
 from artemis.api.protocols.consul.rows import RowSource, encoded, joined, line_of, pieces_of, work_of_entry
 from artemis.api.protocols.consul.waits import Wait
-from artemis.api.service.consul.agents import AgentService, Host
+from artemis.api.service.consul.agents import Host
 from artemis.api.service.discovery.routing import EMPTY_TABLE, RoutingTable
 from artemis.api.service.slicing import Slicer
 from artemis.common.text import url_host
@@ -40,15 +40,7 @@ _STATUS_CODES = {
 class AgentRoutes:
     """Handlers of the reads of the agent API. They raise ``HTTPException`` and ``ArtemisError``."""
 
-    def __init__(
-        self,
-        deps: Dependencies,
-        queries: Queries,
-        rows: RowSource,
-        filters: Filters,
-        hosts: Hosts,
-        agents: AgentService,
-    ) -> None:
+    def __init__(self, deps: Dependencies, queries: Queries, rows: RowSource, filters: Filters, hosts: Hosts) -> None:
         self._deps = deps
         self._catalog = deps.layer.catalog
         self._nodes = deps.layer.consul.nodes
@@ -57,7 +49,7 @@ class AgentRoutes:
         self._rows = rows
         self._filters = filters
         self._hosts = hosts
-        self._agents = agents
+        self._agents = deps.layer.consul.agents
 
     async def describe_self(self, request: ApiRequest) -> ApiResponse:
         """Describe the calling host if the catalog has its node, or else this member. Many clients call this first."""

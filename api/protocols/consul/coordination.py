@@ -66,10 +66,10 @@ def internal_error(message: str) -> HTTPException:
 class Coordination:
     """Request handling common to keys, sessions and transactions. The methods raise ``HTTPException``."""
 
-    def __init__(self, deps: Dependencies, queries: Queries, predates_restore: Callable[[int], bool]) -> None:
+    def __init__(self, deps: Dependencies, queries: Queries) -> None:
         self._deps = deps
         self._queries = queries
-        self._predates_restore = predates_restore
+        self._predates_restore = deps.layer.consul.keys.predates_restore
 
     async def serve(self, handler: Handler, request: ApiRequest) -> ApiResponse:
         """Run a handler, and give its domain errors the statuses that Consul's clients expect."""

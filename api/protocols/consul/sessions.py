@@ -29,7 +29,7 @@ from artemis.api.protocols.consul.hosts import Hosts
 from artemis.api.protocols.consul.queries import BlockingRead, Queries, path_name
 from artemis.api.protocols.consul.rows import Lines, joined
 from artemis.api.protocols.dialects.lenient_json import parse
-from artemis.api.service.consul.sessions import AGENT_CHECK, TTL_FACTOR, ConsulSessions, SessionRequest
+from artemis.api.service.consul.sessions import AGENT_CHECK, TTL_FACTOR, SessionRequest
 from artemis.api.service.coordination.wakeups import ANY_SESSION, Topic
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
 from artemis.coordination.model import Session, SessionTerms
@@ -51,19 +51,12 @@ class _SessionsView(NamedTuple):
 class SessionRoutes:
     """Handlers of the session API. They raise ``HTTPException`` and ``ArtemisError``."""
 
-    def __init__(
-        self,
-        deps: Dependencies,
-        queries: Queries,
-        coordination: Coordination,
-        hosts: Hosts,
-        sessions: ConsulSessions,
-    ) -> None:
+    def __init__(self, deps: Dependencies, queries: Queries, coordination: Coordination, hosts: Hosts) -> None:
         self._deps = deps
         self._queries = queries
         self._coordination = coordination
         self._hosts = hosts
-        self._sessions = sessions
+        self._sessions = deps.layer.consul.sessions
 
     async def create(self, request: ApiRequest) -> ApiResponse:
         body, host, warnings = await request.read_body(BODY_BYTES_MAX), self._hosts.of(request), WarningList()

@@ -28,7 +28,7 @@ from artemis.api.protocols.consul.queries import Queries
 from artemis.api.protocols.consul.rows import Lines, joined
 from artemis.api.protocols.dialects.lenient_json import parse
 from artemis.api.service.consul.catalog_verbs import CatalogResult, CatalogVerb
-from artemis.api.service.consul.txn import ConsulTransactions, KeyFailure, KeyResult, TransactionFailed, Verb, writes
+from artemis.api.service.consul.txn import KeyFailure, KeyResult, TransactionFailed, Verb, writes
 from artemis.api.service.slicing import Slicer
 from artemis.keys.model import KeyVerb
 
@@ -44,13 +44,11 @@ _PARTIAL_RESULTS = (
 class TransactionRoutes:
     """The handler of transactions. It raises ``HTTPException`` and ``ArtemisError``."""
 
-    def __init__(
-        self, deps: Dependencies, queries: Queries, coordination: Coordination, transactions: ConsulTransactions
-    ) -> None:
+    def __init__(self, deps: Dependencies, queries: Queries, coordination: Coordination) -> None:
         self._deps = deps
         self._queries = queries
         self._coordination = coordination
-        self._transactions = transactions
+        self._transactions = deps.layer.consul.transactions
 
     async def run(self, request: ApiRequest) -> ApiResponse:
         body, warnings = await request.read_body(BODY_BYTES_MAX), WarningList()

@@ -12,6 +12,7 @@ from starlette.exceptions import HTTPException
 from starlette.routing import BaseRoute, Mount
 
 from artemis.api.common.foreign.consul import Status
+from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, Headers
 from artemis.api.http.routing import DELETE, GET, POST, PUT, Handler
@@ -55,25 +56,14 @@ LEFT_OUT = {
 
 def routes(components: Components) -> Iterator[BaseRoute]:
     deps = components.deps
-    views = components.views
-    consul = deps.layer.consul
     hosts = Hosts(deps.settings.consul_trusted_proxies)
     queries = Queries(deps)
     filters = Filters(deps)
-    rows = RowSource(deps, views, queries.datacenter)
-    coordination = Coordination(deps, queries, consul.keys.predates_restore)
+    rows = RowSource(deps, components.views, queries.datacenter)
     specs = [
-        *_writes(WriteRoutes(deps, queries, hosts, consul.agents, consul.catalog)),
-        *_coordination(
-            coordination,
-            KeyRoutes(deps, queries, coordination, consul.keys, consul.sessions),
-            SessionRoutes(deps, queries, coordination, hosts, consul.sessions),
-            TransactionRoutes(deps, queries, coordination, consul.transactions),
-        ),
-        *_reads(
-            CatalogRoutes(deps, queries, rows, filters),
-            AgentRoutes(deps, queries, rows, filters, hosts, consul.agents),
-        ),
+        *_writes(WriteRoutes(deps, queries, hosts)),
+        *_coordination(deps, queries, hosts),
+        *_reads(CatalogRoutes(deps, queries, rows, filters), AgentRoutes(deps, queries, rows, filters, hosts)),
         RouteSpec(PUT + POST + DELETE, NAME, _unsupported, operations.CONSUL_UNSUPPORTED_WRITE),
         RouteSpec(GET, NAME, _unsupported, operations.CONSUL_READ),
     ]
@@ -86,28 +76,24 @@ def _writes(writes: WriteRoutes) -> Iterator[RouteSpec]:
     for verb, status in REPORTS.items():
         handler: Handler = partial(writes.report, status)
         yield RouteSpec(PUT, f"/agent/check/{verb}{NAME}", handler, operations.CONSUL_REPORT_CHECK, fast=True)
-    for path, handler in {
-        "/agent/service/register": writes.register,
-        "/agent/check/register": writes.register_check,
-        "/catalog/register": writes.catalog_register,
-    }.items():
-        yield RouteSpec(PUT, path, handler, operations.CONSUL_REGISTER)
-    for path, handler in {
-        "/agent/service/deregister" + NAME: writes.deregister,
-        "/agent/check/deregister" + NAME: writes.deregister_check,
-        "/catalog/deregister": writes.catalog_deregister,
-    }.items():
-        yield RouteSpec(PUT, path, handler, operations.CONSUL_UNREGISTER)
-    for path, handler in {
-        "/agent/service/maintenance" + NAME: writes.service_maintenance,
-        "/agent/maintenance": writes.node_maintenance,
-    }.items():
-        yield RouteSpec(PUT, path, handler, operations.CONSUL_MAINTENANCE)
+    for path, handler, operation in (
+        ("/agent/service/register", writes.register, operations.CONSUL_REGISTER),
+        ("/agent/check/register", writes.register_check, operations.CONSUL_REGISTER),
+        ("/catalog/register", writes.catalog_register, operations.CONSUL_REGISTER),
+        ("/agent/service/deregister" + NAME, writes.deregister, operations.CONSUL_UNREGISTER),
+        ("/agent/check/deregister" + NAME, writes.deregister_check, operations.CONSUL_UNREGISTER),
+        ("/catalog/deregister", writes.catalog_deregister, operations.CONSUL_UNREGISTER),
+        ("/agent/service/maintenance" + NAME, writes.service_maintenance, operations.CONSUL_MAINTENANCE),
+        ("/agent/maintenance", writes.node_maintenance, operations.CONSUL_MAINTENANCE),
+    ):
+        yield RouteSpec(PUT, path, handler, operation)
 
 
-def _coordination(
-    coordination: Coordination, keys: KeyRoutes, sessions: SessionRoutes, transactions: TransactionRoutes
-) -> Iterator[RouteSpec]:
+def _coordination(deps: Dependencies, queries: Queries, hosts: Hosts) -> Iterator[RouteSpec]:
+    coordination = Coordination(deps, queries)
+    keys = KeyRoutes(deps, queries, coordination)
+    sessions = SessionRoutes(deps, queries, coordination, hosts)
+    transactions = TransactionRoutes(deps, queries, coordination)
     for methods, path, handler, operation in (
         (GET, "/kv" + NAME, keys.get, operations.CONSUL_READ_KEYS),
         (PUT, "/kv" + NAME, keys.put, operations.CONSUL_WRITE_KEYS),

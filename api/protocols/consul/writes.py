@@ -25,8 +25,7 @@ from artemis.api.protocols.dialects.lenient_json import parse
 from artemis.api.service.access.auth import RESOURCE_CHARACTERS_MAX
 from artemis.api.service.checks.service import NOTE_BYTES_MAX, truncated_note
 from artemis.api.service.checks.text import check_name
-from artemis.api.service.consul.agents import AgentService, Host
-from artemis.api.service.consul.catalog import CatalogService
+from artemis.api.service.consul.agents import Host
 from artemis.api.service.consul.draft import Write
 from artemis.api.service.registration.input_warnings import InputWarning
 from artemis.api.service.writes.retries import idempotency_key
@@ -38,14 +37,12 @@ _PARAMETERS = ("dc", "enable", "note", "reason", "replace-existing-checks")
 class WriteRoutes:
     """Handlers of the writes. They raise ``HTTPException`` and ``ArtemisError``."""
 
-    def __init__(
-        self, deps: Dependencies, queries: Queries, hosts: Hosts, agents: AgentService, catalog: CatalogService
-    ) -> None:
+    def __init__(self, deps: Dependencies, queries: Queries, hosts: Hosts) -> None:
         self._deps = deps
         self._queries = queries
         self._hosts = hosts
-        self._agents = agents
-        self._catalog = catalog
+        self._agents = deps.layer.consul.agents
+        self._catalog = deps.layer.consul.catalog
 
     async def register(self, request: ApiRequest) -> ApiResponse:
         body = await self._body(request)
