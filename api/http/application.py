@@ -9,7 +9,6 @@ memory.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from http import HTTPStatus
 from typing import NamedTuple, NoReturn
@@ -175,13 +174,6 @@ class Application(Starlette):
                 return route
         return None
 
-    def _match(self, method: str, path: str) -> tuple[ApiRoute | SocketRoute, re.Match[str]] | None:
-        """Match a normalized path against the routes of heartbeats and registrations that have path parameters."""
-        for prefix, route in self._renewing_routes.get(method, ()):
-            if path.startswith(prefix) and (match := route.path_regex.match(path[len(prefix) :])):
-                return route, match
-        return None
-
     def _needs_no_middleware(self, scope: Scope) -> bool:
         """Whether a request that is not from a browser may skip the middleware."""
         if _PERCENT in scope.get("raw_path", b""):
@@ -209,10 +201,10 @@ class Application(Starlette):
             return kind
         if (normalized := normalized_path(path)) != path:
             return self.kind_of(method, normalized)
-        if (found := self._match(method, path)) is None:
-            return "request"
-        route, _ = found
-        return route.operation.kind
+        for prefix, route in self._renewing_routes.get(method, ()):
+            if path.startswith(prefix) and route.path_regex.match(path[len(prefix) :]):
+                return route.operation.kind
+        return "request"
 
     def use(self, settings: HttpSettings) -> None:
         """Apply reloaded settings. Only those that decide who may use the API take effect without a restart."""

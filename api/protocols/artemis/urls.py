@@ -32,7 +32,7 @@ def routes(components: Components) -> Iterator[BaseRoute]:
     yield from _discovery(deps)
     yield from _status(components)
     yield from _replication(deps)
-    yield from _management(deps)
+    yield from api_mounts(deps, "/management", list(ManagementRoutes(deps).specs()), (JSON,))
 
 
 def _registry(deps: Dependencies) -> Iterator[Mount]:
@@ -97,10 +97,6 @@ def _replication(deps: Dependencies) -> Iterator[Mount]:
             ),
         )
         yield from api_mounts(deps, "/replication/registry", specs, (JSON,), (prefix,))
-
-
-def _management(deps: Dependencies) -> Iterator[Mount]:
-    return api_mounts(deps, "/management", list(ManagementRoutes(deps).specs()), (JSON,))
 
 
 def push_routes(deps: Dependencies, sessions: PushSessions) -> Iterator[BaseRoute]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Literal
 
@@ -27,6 +27,7 @@ from artemis.api.http.responses import (
     Refusal,
     write_failed,
 )
+from artemis.api.protocols.common.warnings import warning_headers
 from artemis.api.protocols.dialects import ResponseKind
 from artemis.api.protocols.dialects.java import Java
 from artemis.api.protocols.dialects.parsing import DialectRequest
@@ -35,6 +36,7 @@ from artemis.api.service.discovery.catalog import CatalogReads
 from artemis.api.service.discovery.consistency import ReadOptions, ReadResult
 from artemis.api.service.discovery.imports import ImportStatuses
 from artemis.api.service.operations import Operation
+from artemis.api.service.registration.input_warnings import InputWarning
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.errors import ArtemisError, RequestIdReused, Unavailable
 
@@ -85,6 +87,14 @@ def body_response(read: ReadResult, found: ResponseBody, media_type: bytes = b"a
         rest=found.rest,
         stream=found.stream,
     )
+
+
+def written(
+    deps: Dependencies, revision: int, status_code: int = HTTPStatus.OK, warnings: Iterable[InputWarning] = ()
+) -> ApiResponse:
+    """The empty response to a committed write, where the outcome is an HTTP status: in Eureka and Consul."""
+    headers = warning_headers(deps, warnings)
+    return ApiResponse(b"", "success", deps.node.serving_status(), revision, "linearizable", headers, status_code)
 
 
 def basis_of(

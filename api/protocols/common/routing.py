@@ -98,12 +98,10 @@ def foreign_routes(
 ) -> Iterator[ApiRoute]:
     """Routes that emulate another product's API, such as Consul's. Its clients may add a trailing slash, need not
     accept JSON, and expect errors as HTTP status codes."""
+    on_refusal = partial(status_response, deps)
     for spec in specs:
-        suffixes = [""]
-        if not spec.path.endswith(":path}"):
-            suffixes.append("/")
+        suffixes = [""] if spec.path.endswith(":path}") else ["", "/"]
         for suffix in suffixes:
-            on_refusal = partial(status_response, deps)
             route = _route(spec, suffix, on_refusal=on_refusal, on_unauthenticated=on_unauthenticated, json_only=False)
             route.include_in_schema = not suffix
             yield route

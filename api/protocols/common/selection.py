@@ -31,7 +31,7 @@ from artemis.api.protocols.common.responses import refusal_for
 from artemis.api.service.discovery.consistency import ReadOptions, ReadResult
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE
 from artemis.catalog.services import ServiceView
-from artemis.errors import InvalidInput, Unavailable
+from artemis.errors import Unavailable
 from artemis.model import canonical
 from artemis.traffic.weights import CANARY
 
@@ -50,13 +50,6 @@ async def wait_for_read(deps: Dependencies, options: ReadOptions) -> ReadResult:
         return await deps.layer.consistency.wait(options)
     except Unavailable as exc:
         raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, refusal_for(deps, exc).message) from exc
-
-
-def view_error(exc: InvalidInput | Unavailable) -> HTTPException:
-    """HTTP 400 or 503 for a failed read of imported services. A view must not report an error with HTTP 200."""
-    if isinstance(exc, InvalidInput):
-        return bad_request(exc.message)
-    return HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, exc.message)
 
 
 def view_options(deps: Dependencies, request: ApiRequest) -> ReadOptions:

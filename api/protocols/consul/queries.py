@@ -109,7 +109,7 @@ class BlockingRead(NamedTuple):
         )
 
 
-def _status_headers(status: ServingStatus) -> bytes:
+def status_headers(status: ServingStatus) -> bytes:
     """Encode the headers of ``BlockingRead.response`` that show the node's status."""
     known_leader = b"true" if status.known_leader else b"false"
     return b"x-consul-knownleader: %b\r\nx-consul-lastcontact: %d\r\n" % (known_leader, status.apply_lag_ms)
@@ -386,7 +386,7 @@ class Queries:
             return None
         basis = basis_of(self._deps, request.parsed(self.read_options), result.read, version, record)
         if basis is not None:
-            basis.status_headers = _status_headers
+            basis.status_headers = status_headers
         return basis
 
     def service_headers_version(self, service: str) -> Hashable:

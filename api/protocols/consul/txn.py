@@ -16,7 +16,7 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request, too_many
 from artemis.api.http.json_bounds import bounded
 from artemis.api.http.requests import ApiRequest
-from artemis.api.http.responses import NOT_APPLIED, ApiResponse, Headers
+from artemis.api.http.responses import NOT_APPLIED, ApiResponse, split_headers
 from artemis.api.protocols.common.warning_list import WarningList
 from artemis.api.protocols.common.warnings import warning_header, warning_headers
 from artemis.api.protocols.consul import decoding
@@ -24,7 +24,7 @@ from artemis.api.protocols.consul.coordination import Coordination
 from artemis.api.protocols.consul.encoding import Json, encode_check, encode_node, encode_service
 from artemis.api.protocols.consul.fields import Fields
 from artemis.api.protocols.consul.kv import UINT64_MAX, canonical_session, encode_key, invalid_session
-from artemis.api.protocols.consul.queries import Queries
+from artemis.api.protocols.consul.queries import Queries, status_headers
 from artemis.api.protocols.consul.rows import Lines, joined
 from artemis.api.protocols.dialects.lenient_json import parse
 from artemis.api.service.consul.catalog_verbs import CatalogResult, CatalogVerb
@@ -59,7 +59,7 @@ class TransactionRoutes:
             status = (await self._coordination.read(request)).status
             meta = {"Index": 0, "LastContact": status.apply_lag_ms * 10**6, "KnownLeader": status.known_leader}
             meta["ConsistencyLevel"] = ""
-            headers += _read_headers(known_leader=status.known_leader, lag_ms=status.apply_lag_ms)
+            headers += split_headers(status_headers(status))
         try:
             results, is_partial = await self._coordination.retrying(
                 write.call.deadline, lambda: self._transactions.run(write, verbs)
@@ -133,10 +133,6 @@ class TransactionRoutes:
                 decoding.catalog_check(fields, node) if stores else ("", Check(fields.text("CheckID")))
             )
         return CatalogVerb(verb, node, subject, index, service_id)
-
-
-def _read_headers(*, known_leader: bool, lag_ms: int) -> Headers:
-    return [(b"x-consul-knownleader", b"true" if known_leader else b"false"), (b"x-consul-lastcontact", b"%d" % lag_ms)]
 
 
 def _key_verb(fields: Fields) -> KeyVerb:

@@ -14,7 +14,7 @@ from artemis.api.http.json_bounds import bounded
 from artemis.api.http.options import call_context
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.common.single_writes import written
+from artemis.api.protocols.common.responses import written
 from artemis.api.protocols.common.warning_list import WarningList
 from artemis.api.protocols.common.warnings import warning_headers
 from artemis.api.protocols.consul import decoding

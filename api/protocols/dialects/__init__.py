@@ -53,7 +53,6 @@ class DataMap(dict[str, object]):
 class Dialect(Protocol):
     """Encodes the responses for one client family. A fragment is an encoded part of a response."""
 
-    name: str
     strict: bool
     """True for snake and rust, whose clients need a closed set of codes, 16-bit ports and no missing strings.
     ``api/DESIGN.md`` lists the other differences."""

@@ -66,7 +66,6 @@ _EMPTY_PAYLOAD: dict[ResponseKind, dict[str, object]] = {
 
 
 class Java(Dialect):
-    name = "java"
     strict = False
     success = _SUCCESS
 

@@ -87,7 +87,6 @@ class Snake(Dialect):
     http_statuses = MappingProxyType({"rate-limited": HTTPStatus.TOO_MANY_REQUESTS})
 
     def __init__(self, names: FieldNames = SNAKE_NAMES) -> None:
-        self.name = "snake" if names is SNAKE_NAMES else "rust"
         self._names = names
         success = {names.response_status: {names.error_code: "success", "status": "success"}}
         self._written = orjson.dumps(success)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 
 from starlette.routing import BaseRoute, Mount
 
@@ -30,7 +31,7 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         RouteSpec(PUT, f"{INSTANCE}/metadata", eureka.put_metadata, operations.EUREKA_SET_METADATA),
         RouteSpec(GET, "/instances/{id}", eureka.instance, operations.EUREKA_INSTANCE),
         RouteSpec(GET, "/vips/{vip}", eureka.by_vip, operations.EUREKA_VIP, fast=True),
-        RouteSpec(GET, "/svips/{vip}", eureka.by_secure_vip, operations.EUREKA_VIP, fast=True),
+        RouteSpec(GET, "/svips/{vip}", partial(eureka.by_vip, secure=True), operations.EUREKA_VIP, fast=True),
     )
     declared = list(foreign_routes(components.deps, specs))
     yield Mount("/eureka", routes=declared)

@@ -16,35 +16,20 @@ from artemis.api.http.requests import ApiRequest
 from artemis.api.http.response_cache import Content, SharedList
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.common.responses import basis_of, body_response, read_response
-from artemis.api.protocols.common.selection import Selection, read_selection, view_error, view_options, wait_for_read
+from artemis.api.protocols.common.selection import Selection, read_selection, view_options, wait_for_read
 from artemis.api.protocols.common.views import View, Views
-from artemis.api.protocols.views import prometheus, traefik
-from artemis.api.service.discovery.routing import NO_RULE
+from artemis.api.protocols.views import prometheus
 from artemis.errors import InvalidInput, Unavailable
-
-LISTS = (
-    # No route rule by default, so that a canary instance is scraped even while it gets no traffic.
-    View("prometheus", prometheus.line, default_rule=NO_RULE),
-    View(
-        "traefik",
-        traefik.line,
-        before=b'{"http":{"services":{',
-        frame=traefik.frame,
-        after=b"}}}",
-        empty=b"{}",
-        names_imports=False,
-    ),
-)
-_PROTOCOLS: dict[str, ReaderProtocol] = {"prometheus": "prometheus", "traefik": "traefik"}
 
 
 class ListRoute:
-    """The handler of one of ``LISTS``."""
+    """The handler of one view. Its readers are listed under ``protocol``."""
 
-    def __init__(self, deps: Dependencies, views: Views, view: View) -> None:
+    def __init__(self, deps: Dependencies, views: Views, view: View, protocol: ReaderProtocol) -> None:
         self._deps = deps
         self._views = views
         self._view = view
+        self._protocol = protocol
 
     async def serve(self, request: ApiRequest) -> ApiResponse:
         """Raises ``HTTPException``."""
@@ -52,7 +37,7 @@ class ListRoute:
         selection = request.parsed(self._selection)
         services, regions = selection.services, selection.regions
         scope = deps.layer.discovery.read_scope(request.principal, *services or ())
-        record = partial(deps.readers.record, request, _PROTOCOLS[view.name], services)
+        record = partial(deps.readers.record, request, self._protocol, services)
         record()
         options = view_options(deps, request)
         read = await wait_for_read(deps, options)
@@ -66,8 +51,10 @@ class ListRoute:
                 read = read.with_imports(imports.of_list(regions, options.max_stale_ms, scope))
             else:
                 read, scope = read.with_imports(imports.of_services(services, options.max_stale_ms)), None
-        except (InvalidInput, Unavailable) as exc:
-            raise view_error(exc) from exc
+        except InvalidInput as exc:  # a view must not report an error with HTTP 200
+            raise bad_request(exc.message) from exc
+        except Unavailable as exc:
+            raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, exc.message) from exc
 
         shared = None
         if services is None and selection.wanted is None and selection.rule == view.default_rule:

@@ -16,7 +16,8 @@ from artemis.api.common.endpoints import PORT_MAX, address_of
 from artemis.api.common.instance_states import State
 from artemis.api.common.text import whole_number
 from artemis.api.protocols.common.targets import JSON_LINE, SEPARATOR
-from artemis.api.service.discovery.routing import Endpoint
+from artemis.api.protocols.common.views import View
+from artemis.api.service.discovery.routing import NO_RULE, Endpoint
 from artemis.model import Member, canonical
 
 _META = "__meta_artemis_"
@@ -44,6 +45,10 @@ def line(endpoint: Endpoint) -> bytes:
     port = whole_number(metadata.get("prometheus.port", "")) or 0
     address = address_of(endpoint.host, port if 0 < port <= PORT_MAX else endpoint.port)
     return _group(address, labels, endpoint.scheme, metadata.get("prometheus.path"))
+
+
+VIEW = View("prometheus", line, default_rule=NO_RULE)
+"""No route rule applies by default, so that a canary instance is scraped even while it gets no traffic."""
 
 
 def members(found: Iterable[Member]) -> bytes:

@@ -11,6 +11,7 @@ import re
 import orjson
 
 from artemis.api.protocols.common.targets import JSON_LINE
+from artemis.api.protocols.common.views import View
 from artemis.api.service.discovery.routing import Endpoint
 
 PROVIDER = "@"
@@ -39,3 +40,8 @@ def frame(name: str) -> tuple[bytes, bytes] | None:
     if PROVIDER in name or len(quoted) > NAME_BYTES_MAX:
         return None
     return b'%b:{"loadBalancer":{"servers":[' % quoted, b"]}}"
+
+
+VIEW = View(
+    "traefik", line, before=b'{"http":{"services":{', frame=frame, after=b"}}}", empty=b"{}", names_imports=False
+)

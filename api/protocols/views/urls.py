@@ -10,27 +10,21 @@ from starlette.routing import BaseRoute, Mount
 from artemis.api.http.routing import GET, POST
 from artemis.api.protocols.common.routing import BARE, RouteSpec, api_mounts, foreign_routes
 from artemis.api.protocols.components import Components
+from artemis.api.protocols.views import prometheus, traefik
 from artemis.api.protocols.views.envoy import serve_envoy
 from artemis.api.protocols.views.envoy_requests import DiscoveryRequests
-from artemis.api.protocols.views.lists import LISTS, ListRoute, serve_members
+from artemis.api.protocols.views.lists import ListRoute, serve_members
 from artemis.api.protocols.views.service_metrics import serve_service_metrics
 from artemis.api.service import operations
-
-LIST_OPERATIONS = {"prometheus": operations.PROMETHEUS, "traefik": operations.TRAEFIK}
 
 
 def routes(components: Components) -> Iterator[BaseRoute]:
     deps, views = components.deps, components.views
+    targets = ListRoute(deps, views, prometheus.VIEW, "prometheus")
+    servers = ListRoute(deps, views, traefik.VIEW, "traefik")
     lists = [
-        RouteSpec(
-            GET,
-            f"/{view.name}",
-            ListRoute(deps, views, view).serve,
-            LIST_OPERATIONS[view.name],
-            response="services",
-            fast=True,
-        )
-        for view in LISTS
+        RouteSpec(GET, "/prometheus", targets.serve, operations.PROMETHEUS, response="services", fast=True),
+        RouteSpec(GET, "/traefik", servers.serve, operations.TRAEFIK, response="services", fast=True),
     ]
     yield from api_mounts(deps, "/discovery", lists, (BARE,))
     members = RouteSpec(GET, "/prometheus", partial(serve_members, deps), operations.PROMETHEUS, response="nodes")

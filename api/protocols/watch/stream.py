@@ -36,7 +36,7 @@ from artemis.api.http.errors import bad_request
 from artemis.api.http.json_bounds import bounded
 from artemis.api.http.options import read_parameters
 from artemis.api.http.requests import query_of
-from artemis.api.http.sockets import ApiSocket, SocketHandler, text_frame
+from artemis.api.http.sockets import ApiSocket, text_frame
 from artemis.api.load.limits import LimitReached
 from artemis.api.protocols.dialects import Dialect, DialectPolicy
 from artemis.api.protocols.watch.common import (
@@ -64,11 +64,8 @@ class WatchSocket:
         self._watches = deps.layer.watches
         self._encoders = encoders
 
-    def handler(self, dialects: DialectPolicy) -> SocketHandler:
-        """The handler for a path with these dialects."""
-        return partial(self._serve, dialects)
-
-    async def _serve(self, dialects: DialectPolicy, socket: ApiSocket) -> None:
+    async def serve(self, dialects: DialectPolicy, socket: ApiSocket) -> None:
+        """Serve a socket at a path with these dialects."""
         dialect, params = _read_query(socket.scope, dialects)
         await socket.accept()
         try:

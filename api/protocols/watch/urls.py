@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 
 from starlette.routing import BaseRoute, Mount
 
@@ -25,5 +26,5 @@ def routes(components: Components) -> Iterator[BaseRoute]:
     yield from api_mounts(deps, "", [poll])
     stream = WatchSocket(deps, encoders)
     for prefix in prefixes(deps.settings):
-        handler = stream.handler(dialects_at(prefix, BARE, deps.settings))
+        handler = partial(stream.serve, dialects_at(prefix, BARE, deps.settings))
         yield Mount(f"{prefix}/api", routes=[SocketRoute("/watch", handler, operation=operations.WATCH)])

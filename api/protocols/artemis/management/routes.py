@@ -77,7 +77,6 @@ class ManagementRoutes:
 
     def __init__(self, deps: Dependencies) -> None:
         self._deps = deps
-        self._node = deps.node
 
     def specs(self) -> Iterator[RouteSpec]:
         """Yield the routes below ``management``."""
@@ -115,7 +114,7 @@ class ManagementRoutes:
             revision = await traffic.edit(call, plan, by, (mutation.path, body.values), reads_rows=mutation.by_id)
         except Rejected as exc:
             raise Rejected(f"{mutation.failure}{exc}") from exc
-        return ApiResponse(_encoded({}), "success", self._node.status(), revision, "linearizable")
+        return ApiResponse(_encoded({}), "success", self._deps.node.status(), revision, "linearizable")
 
     async def _query(self, find: Find, request: ApiRequest) -> ApiResponse:
         options = self._deps.options.read(request)

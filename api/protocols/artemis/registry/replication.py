@@ -61,7 +61,7 @@ class ReplicationRoutes:
         return await services_response(read, request.dialect, batches)
 
     async def _require_mark(self, request: DialectRequest) -> None:
-        if any(name == MARK for name, _ in request.scope["headers"]):
+        if MARK in request.raw_headers:
             return
         # As on the Rust server, a malformed body is reported in preference to the missing header.
         await parse_write(request, self._deps.settings)

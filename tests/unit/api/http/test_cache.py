@@ -80,7 +80,7 @@ NASTY_ID = 'a"instances":[]b'
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dialect", [JAVA, SNAKE, RUST], ids=lambda dialect: dialect.name)
+@pytest.mark.parametrize("dialect", [JAVA, SNAKE, RUST], ids=["java", "snake", "rust"])
 def test_a_large_service_is_encoded_once_in_parts_as_it_was_when_asked_for(dialect: Dialect) -> None:
     replica = Replica()
     count = 2 * LIGHT_BATCH_SIZE + 7
@@ -113,7 +113,7 @@ def test_a_large_service_is_encoded_once_in_parts_as_it_was_when_asked_for(diale
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("dialect", [JAVA, SNAKE, RUST], ids=lambda dialect: dialect.name)
+@pytest.mark.parametrize("dialect", [JAVA, SNAKE, RUST], ids=["java", "snake", "rust"])
 def test_a_large_service_has_its_routes_once(dialect: Dialect) -> None:
     replica = Replica()
     replica.register(*(instance(NASTY_ID, f"i{number}") for number in range(LIGHT_BATCH_SIZE + 1)))
@@ -124,7 +124,7 @@ def test_a_large_service_has_its_routes_once(dialect: Dialect) -> None:
     assert asyncio.run(dialect.service.encode_in_slices(NASTY_ID, service.records, EMPTY_TABLE, routes)) == whole
 
 
-@pytest.mark.parametrize("dialect", [JAVA, SNAKE], ids=lambda dialect: dialect.name)
+@pytest.mark.parametrize("dialect", [JAVA, SNAKE], ids=["java", "snake"])
 def test_the_instances_of_routes_are_encoded_in_slices(dialect: Dialect) -> None:
     replica = Replica()
     replica.register(instance("s", "i"))
@@ -175,7 +175,7 @@ def test_a_long_list_takes_several_turns_also_when_everything_is_known_already()
     asyncio.run(look_up())
 
 
-@pytest.mark.parametrize("dialect", [JAVA, SNAKE, RUST], ids=lambda dialect: dialect.name)
+@pytest.mark.parametrize("dialect", [JAVA, SNAKE, RUST], ids=["java", "snake", "rust"])
 def test_what_is_held_is_part_of_the_version_of_a_service(dialect: Dialect) -> None:
     replica = Replica()
     leases = replica.register(instance("s", "a"), instance("s", "b"))
