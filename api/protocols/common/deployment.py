@@ -89,26 +89,26 @@ def of_config(config: Config) -> Deployment:
     """Describe a node that runs with ``config``."""
     url = urlsplit(config.advertise)
     properties = {key: HIDDEN if _SECRET.search(key) else format_value(value) for key, value in flatten(config).items()}
-    place = {
+    location = {
         "appId": config.cluster_name,
         "ip": url.hostname,
         "path": url.path or None,
         "port": url.port or (443 if url.scheme == "https" else 80),
         "protocol": url.scheme,
     }
-    return _deployment(place, properties, config.http, weaknesses(config))
+    return _deployment(location, properties, config.http, weaknesses(config))
 
 
 def of_http_settings(node_id: str, given: HttpSettings) -> Deployment:
     """Describe an application that runs without a configured process, as in tests."""
-    place = {"appId": None, "ip": None, "path": None, "port": 0, "protocol": "http"}
-    return _deployment(place, {"node_id": node_id}, given, ())
+    location = {"appId": None, "ip": None, "path": None, "port": 0, "protocol": "http"}
+    return _deployment(location, {"node_id": node_id}, given, ())
 
 
 def _deployment(
-    place: Mapping[str, str | int | None], properties: Mapping[str, str], given: HttpSettings, weak: Sequence[str]
+    location: Mapping[str, str | int | None], properties: Mapping[str, str], given: HttpSettings, weak: Sequence[str]
 ) -> Deployment:
     region_id, zone_id = given.region_id, given.zone_id
     own = {"machineName": socket.gethostname(), "regionId": region_id or None, "zoneId": zone_id or None}
     # Scripts for the Java and Rust servers expect these names.
-    return Deployment({**place, **own}, {**properties, "region_id": region_id, "zone_id": zone_id}, weak)
+    return Deployment({**location, **own}, {**properties, "region_id": region_id, "zone_id": zone_id}, weak)

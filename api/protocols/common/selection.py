@@ -4,8 +4,8 @@ A *view* is a read-only listing of the registry in the format of another system,
 local copies of the services of other regions.
 
 ``services``, ``region``, ``zone`` (comma-separated) and ``metadata`` (``key:value``; all must match) select instances.
-``all=true`` includes unavailable ones. ``from`` names regions whose imports are listed instead of the local services.
-``rule`` names the route rule that gives the weights, or ``none``.
+``all=true`` includes those that get no traffic. ``from`` names regions whose imports are listed instead of the local
+services. ``rule`` names the route rule that gives the weights, or ``none``.
 An unknown parameter is HTTP 400, because a misspelled filter would otherwise select everything.
 """
 

@@ -68,8 +68,8 @@ def compile_expression(text: str, schema: Schema) -> Expression:
         tree = _PARSER.parse(text)
     except UnexpectedInput as exc:
         at_end = isinstance(token := getattr(exc, "token", None), Token) and token.type == "$END"
-        place = "the end" if at_end else shown(text[exc.pos_in_stream :])
-        raise InvalidExpression(f"syntax error at {place}") from None
+        position = "the end" if at_end else shown(text[exc.pos_in_stream :])
+        raise InvalidExpression(f"syntax error at {position}") from None
     if sum(isinstance(each.children[0], Token) for each in tree.iter_subtrees()) > COMPARISONS_MAX:
         raise InvalidExpression(f"must have at most {COMPARISONS_MAX} comparisons")
     return _compile(tree, schema, 0)

@@ -28,7 +28,7 @@ from artemis.api.service.slicing import slices
 from artemis.model import Record, canonical
 
 ROUND_ROBIN = "round-robin"
-UP_BYTES_MAX = 32 * 1024 * 1024
+SERVING_BYTES_MAX = 32 * 1024 * 1024
 """Size limit of the cache of serving instances. Records count at their full size, because the cache keeps them alive
 after the registry has replaced or removed them."""
 
@@ -61,8 +61,8 @@ class SingleLookup:
     def __init__(self, deps: Dependencies) -> None:
         self._deps = deps
         self._picks = deps.processes.usage("round-robin")
-        self._available: BoundedCache[str, tuple[Hashable, Sequence[Record]]] = BoundedCache(
-            UP_BYTES_MAX,
+        self._serving: BoundedCache[str, tuple[Hashable, Sequence[Record]]] = BoundedCache(
+            SERVING_BYTES_MAX,
             lambda name, entry: len(name) + sum([record.size for record in entry[1]]) + ENTRY_OVERHEAD_BYTES,
         )
         """Caches the serving instances of each service, because decoding takes 1 µs per instance."""
@@ -77,28 +77,30 @@ class SingleLookup:
         if service is None:
             raise Refusal("data-not-found", f"Service not found: {canonical(body.service_id)}", consistency=read.level)
         table = await self._deps.layer.router.table(service, read_rule(request.query))
-        up = await self._available_in(table)
-        if not up:
+        serving = await self._serving_in(table)
+        if not serving:
             text = f"No instances found for service: {canonical(body.service_id)}"
             raise Refusal("data-not-found", text, consistency=read.level)
         if table.shares:
-            picked = await _draw(up, table)
+            picked = await _draw(serving, table)
         elif body.strategy == ROUND_ROBIN:
-            picked = up[self._picks.total() % len(up)]
+            picked = serving[self._picks.total() % len(serving)]
             self._picks.add(None, 1)
         else:
-            picked = random.choice(up)
+            picked = random.choice(serving)
         return read_response(read, dialect.picked(picked, table))
 
-    async def _available_in(self, table: RoutingTable) -> Sequence[Record]:
+    async def _serving_in(self, table: RoutingTable) -> Sequence[Record]:
         service = table.service
-        version, entry = self._deps.service_cache.version(service), self._available.get(service.service_id)
+        version, entry = self._deps.service_cache.version(service), self._serving.get(service.service_id)
         if entry is not None and entry[0] == version:
             return entry[1]
         records = await self._deps.service_cache.visible_records(service, None)
-        up = [each async for some in slices(records) for each in some if table.state(each, each.instance).is_serving]
-        self._available.put(service.service_id, (version, up))
-        return up
+        serving = [
+            each async for some in slices(records) for each in some if table.state(each, each.instance).is_serving
+        ]
+        self._serving.put(service.service_id, (version, serving))
+        return serving
 
 
 async def _draw(records: Sequence[Record], table: RoutingTable) -> Record:

@@ -61,7 +61,7 @@ def group_row(group: Group) -> Row | None:
     if group.deleted:
         return None
     return {
-        **_place(group.key),
+        **_group_key_fields(group.key),
         "appId": group.app_id,
         "description": group.description,
         "groupId": group.id,
@@ -71,7 +71,7 @@ def group_row(group: Group) -> Row | None:
     }
 
 
-def _place(key: GroupKey) -> Row:
+def _group_key_fields(key: GroupKey) -> Row:
     return {"name": key.name, "regionId": key.region_id, "serviceId": key.service_id, "zoneId": key.zone_id}
 
 
@@ -162,7 +162,7 @@ def _subject(row: LogRow) -> Row:
         case GroupOperation(group_id=group_id):
             return {"complete": row.complete, "groupId": group_id}
         case Group() as group:
-            return {**_place(group.key), "appId": group.app_id, "status": group.status}
+            return {**_group_key_fields(group.key), "appId": group.app_id, "status": group.status}
         case RouteRule() as rule:
             return {"complete": False, "name": rule.name, "serviceId": rule.service_id, "status": rule.status}
         case LinkChange() as link:

@@ -66,7 +66,7 @@ class StatusRoutes:
     async def deployment(self, request: DialectRequest) -> ApiResponse:
         """Report where this node runs."""
         await parse_scope(request, self._deps.settings)
-        place = self._deployment.place
+        location = self._deployment.place
         names = {
             "app.id": "appId",
             "app.port": "port",
@@ -74,8 +74,8 @@ class StatusRoutes:
             "region.id": "regionId",
             "zone.id": "zoneId",
         }
-        properties = {name: str(place[own]) for name, own in names.items() if place[own] is not None}
-        fields = {**place, "properties": DataMap(properties), "sources": DataMap(SOURCES)}
+        properties = {name: str(location[own]) for name, own in names.items() if location[own] is not None}
+        fields = {**location, "properties": DataMap(properties), "sources": DataMap(SOURCES)}
         return respond(self._deps.node, request, dict(sorted(fields.items())), "stale")
 
     async def connections(self, _request: DialectRequest) -> ApiResponse:

@@ -17,8 +17,8 @@ NO_NODES = "No available service nodes."
 
 async def up_nodes(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List the members that serve the client's region and zone."""
-    place, settings = await parse_scope(request, deps.settings), deps.settings
-    members = deps.layer.cluster.serving_members(place.region_id, place.zone_id)
+    location, settings = await parse_scope(request, deps.settings), deps.settings
+    members = deps.layer.cluster.serving_members(location.region_id, location.zone_id)
     if not members:
         raise Refusal("data-not-found", NO_NODES, consistency="stale")
     if request.scope["scheme"] == "http" and settings.plain_listen is not None:
