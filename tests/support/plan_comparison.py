@@ -12,7 +12,7 @@ import httpx
 import trustme
 from uvicorn.server import ServerState
 
-from artemis.api.http.repeats import RepeatedRead
+from artemis.api.http.repeated_reads import RepeatedRead
 from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.consensus.tls.connection import TlsConnection

@@ -248,7 +248,7 @@ func (c *python) nextTokenHeader() string {
 func (c *python) read(services ...string) (revision int) {
 	body := `{"discoveryConfigs":[{"serviceId":"` + strings.Join(services, `"},{"serviceId":"`) + `"}],"regionId":null,"zoneId":null}`
 	retry(c, "lookup", func() error {
-		headers, _, err := c.post("discovery/lookup.json", "x-artemis-consistency: linearizable\r\nx-artemis-watching: true\r\n"+jsonType, body, readTimeout, callTimeout-connectTimeout)
+		headers, _, err := c.post("discovery/lookup.json?rule=none", "x-artemis-consistency: linearizable\r\nx-artemis-watching: true\r\n"+jsonType, body, readTimeout, callTimeout-connectTimeout)
 		revision, _ = strconv.Atoi(headers.Get("x-artemis-revision"))
 		return err
 	})
