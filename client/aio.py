@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import os
 import warnings
+from collections.abc import Callable
+from functools import partial
 
 import httpx
 
+from artemis.client.connection.options import HttpOptions
 from artemis.client.connection.pool import AsyncPool
 from artemis.client.coordination.campaigns import AsyncCampaign
 from artemis.client.coordination.keys import AsyncKeys
 from artemis.client.coordination.locks import AsyncLock, AsyncSession
 from artemis.client.operations import ClientOperations
 from artemis.client.registration.registrations import AsyncRegistration
+from artemis.client.runtime.base import Environment
 from artemis.client.runtime.event_loop import EventLoopRuntime
 
 
@@ -25,13 +29,18 @@ class AsyncArtemisClient(
     has been used does not work in a forked child; create a new one there.
     """
 
-    _runtime_type = EventLoopRuntime
-    _pool_type = AsyncPool
     _registration_type = AsyncRegistration
     _lock_type = AsyncLock
     _campaign_type = AsyncCampaign
     _keys_type = AsyncKeys
     _session_type = AsyncSession
+
+    @staticmethod
+    def _new_runtime(
+        environment: Environment, options: HttpOptions
+    ) -> tuple[EventLoopRuntime, Callable[[], AsyncPool]]:
+        runtime = EventLoopRuntime(environment)
+        return runtime, partial(AsyncPool, runtime, options)
 
     async def __aenter__(self) -> AsyncArtemisClient:
         self._reopen_if_closed()

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import random
 import uuid
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from typing import Any, Generic, TypeVar
 
 import httpx
@@ -50,11 +50,9 @@ The package's ``__init__`` adds the factory of the in-memory registry, which is 
 """
 
 
-class BaseClient(Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT, SessionT]):
-    """A client for one cluster. Each subclass names its runtime, its connection pool and its types of handles."""
+class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT, SessionT]):
+    """A client for one cluster. Each subclass names its runtime and its types of handles."""
 
-    _runtime_type: type[Runtime]
-    _pool_type: type[HttpPool[Any]]
     _registration_type: type[RegistrationT]
     _lock_type: type[LockT]
     _campaign_type: type[CampaignT]
@@ -113,14 +111,14 @@ class BaseClient(Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT, Ses
             auth=auth,
             transport=transport,
         )
-        kind = type(self)  # a closure over ``self`` would be a reference cycle, and delay ``__del__``
+        new_runtime = self._new_runtime
 
         def new_parts() -> ClientParts:
-            context = kind._runtime_type(environment)
+            context, new_pool = new_runtime(environment, options)
             return ClientParts(
                 context,
                 factory,
-                partial(kind._pool_type, context, options),
+                new_pool,
                 region_id=region_id,
                 zone_id=zone_id,
                 default_ttl_ms=default_ttl_ms,
@@ -161,6 +159,11 @@ class BaseClient(Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT, Ses
         if "://" not in (instance.url or ""):
             raise InvalidInput("url", f"must have a scheme such as http://, not {instance.url!r}")
         return instance
+
+    @staticmethod
+    @abstractmethod
+    def _new_runtime(environment: Environment, options: HttpOptions) -> tuple[Runtime, Callable[[], HttpPool[Any]]]:
+        """Create a runtime, and the function that creates its connection pools."""
 
     def _open(self) -> None:
         self._parts = self._new_parts()

@@ -10,6 +10,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from typing import cast
 
 import httpx
@@ -17,6 +18,7 @@ import httpx
 from artemis.client.base import BaseClient
 from artemis.client.checks import Check
 from artemis.client.connection.cursor import WAIT_S
+from artemis.client.connection.options import HttpOptions
 from artemis.client.connection.pool import BlockingPool
 from artemis.client.coordination.blocking import Campaign, Keys, Lock, Session
 from artemis.client.coordination.campaigns import Callback
@@ -27,6 +29,7 @@ from artemis.client.operations import ClientOperations
 from artemis.client.registration.registrations import Registration, RegistrationView
 from artemis.client.results import Consistency, Reply, Service, Services, WatchEvent
 from artemis.client.runtime import greenlets
+from artemis.client.runtime.base import Environment
 from artemis.client.runtime.blocking import iterate_sync, run_sync
 from artemis.client.runtime.threads import ThreadRuntime
 from artemis.client.traffic import Effect, History, Reason, Target
@@ -50,8 +53,6 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
     A client that is still open at program exit is closed, with a ``ResourceWarning``.
     """
 
-    _runtime_type = ThreadRuntime
-    _pool_type = BlockingPool
     _registration_type = Registration
     _lock_type = Lock
     _campaign_type = Campaign
@@ -66,6 +67,10 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
         if has_own_transport and parts.coordinator.resources and parts.coordinator not in _unreleased:
             _unreleased.append(parts.coordinator)
 
+    def _close_at_exit(self) -> None:
+        self._parts.runtime.is_exiting = True
+        self.close()
+
     def close(self) -> None:
         """Release all locks, unregister all instances and close the connections, like ``AsyncArtemisClient.close``.
 
@@ -75,6 +80,13 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
             greenlets.run_before_exit(self._close)
         else:
             self._close()
+
+    @staticmethod
+    def _new_runtime(
+        environment: Environment, options: HttpOptions
+    ) -> tuple[ThreadRuntime, Callable[[], BlockingPool]]:
+        runtime = ThreadRuntime(environment)
+        return runtime, partial(BlockingPool, runtime, options)
 
     def _open(self) -> None:
         super()._open()
@@ -406,5 +418,4 @@ def _close_all() -> None:
     for client in list(_clients):
         if client._needs_closing:
             warnings.warn("an ArtemisClient was not closed before the program ended", ResourceWarning, stacklevel=1)
-            client._parts.runtime.is_exiting = True
-            client.close()
+            client._close_at_exit()

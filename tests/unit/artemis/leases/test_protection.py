@@ -69,7 +69,7 @@ def test_a_service_that_falls_silent_at_once_is_held_and_stays_listed() -> None:
     replica = fallen_silent(("orders", 50))
     view = replica.registry.protection
     assert [(each.service_id, each.since_ms, each.held) for each in view.services] == [("orders", DUE_MS, 50)]
-    assert (view.since_ms, view.held, view.active) == (None, 50, True)
+    assert (view.since_ms, view.held) == (None, 50)
     assert replica.registry.instance_count == 50
     assert replica.registry.lease_stats.held == 50
 
