@@ -196,7 +196,7 @@ class Record(msgspec.Struct, gc=False):
 
     encoded: bytes
     """The instance as ``encode_instance`` makes it: a fifth of the memory that its values would take."""
-    place: InstanceKey
+    service_key: InstanceKey
     """A key with the region and service, and an empty instance id. The records of a service share this object."""
     instance_id: str
     """Canonical instance id."""
@@ -249,13 +249,13 @@ class Record(msgspec.Struct, gc=False):
         return len(self.encoded) if self.foreign is None else len(self.encoded) + self.foreign.size
 
     # Read for every registration and removal. With attrgetter, that needs no Python call.
-    service_id: ClassVar[str] = property(attrgetter("place.service_id"))  # type: ignore[assignment]
+    service_id: ClassVar[str] = property(attrgetter("service_key.service_id"))  # type: ignore[assignment]
     """Canonical id of the instance's service."""
 
     @property
     def key(self) -> InstanceKey:
         """Identity of the instance, created on each access."""
-        return InstanceKey(self.place.region_id, self.place.service_id, self.instance_id)
+        return InstanceKey(self.service_key.region_id, self.service_key.service_id, self.instance_id)
 
     @property
     def instance(self) -> Instance:

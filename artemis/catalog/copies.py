@@ -227,8 +227,10 @@ class Copies:
         """Make a record with a new lease id and revision, and publish its change. The caller adds it to its index."""
         index, epoch = self.index_of(key.service_id), self._leases.next_id
         self._leases.next_id += 1
-        place, revision = index.place_of(key), state.revision + 1
-        record = kind(encoded, place, key.instance_id, epoch, revision, 0, state.clock_ms, DEADLINE_MS_MAX, foreign)
+        service_key, revision = index.service_key_of(key), state.revision + 1
+        record = kind(
+            encoded, service_key, key.instance_id, epoch, revision, 0, state.clock_ms, DEADLINE_MS_MAX, foreign
+        )
         if replaced is None or hidden == index.hides(replaced):
             _publish("new" if replaced is None else "change", record, cause, state, hidden=hidden)
         elif hidden:  # the instance moved into a zone or group that an operator has drained

@@ -239,11 +239,11 @@ class Catalog(Part):
             part.on_register(key)
         # Reuse the strings of the stored key, so that the ring of changes does not keep copies of them.
         if replaced is None:
-            place, instance_id = self.index.place_of(key), key.instance_id
+            service_key, instance_id = self.index.service_key_of(key), key.instance_id
             if "@" in instance_id:
                 self._count_suffix(instance_id, 1)
         else:
-            place, instance_id = replaced.place, replaced.instance_id
+            service_key, instance_id = replaced.service_key, replaced.instance_id
             if replaced.health is not None:
                 for part in state.observing_parts:
                     part.on_replace_checked(replaced)
@@ -254,7 +254,7 @@ class Catalog(Part):
             table.drop(replaced.lease_id)
             self._machines.compact(table.by_id)
             self._derived_machines.compact(table.by_id)
-        key = InstanceKey(place.region_id, place.service_id, instance_id)
+        key = InstanceKey(service_key.region_id, service_key.service_id, instance_id)
         if key.service_id in self.roles.elections:
             instance = self.roles.present(key, instance)
             encoded = encode_instance(instance)
@@ -287,7 +287,17 @@ class Catalog(Part):
             ttl_ms, granted_ms, deadline_ms = table.times(ttl_ms, state.clock_ms)
         origin = origin_of(state.address) if state.log_format >= formats.ORIGINS else None
         record = Record(
-            encoded, place, instance_id, lease_id, revision, ttl_ms, granted_ms, deadline_ms, foreign, health, origin
+            encoded,
+            service_key,
+            instance_id,
+            lease_id,
+            revision,
+            ttl_ms,
+            granted_ms,
+            deadline_ms,
+            foreign,
+            health,
+            origin,
         )
         if state.observer is not None:
             state.observer.registered(record)
@@ -295,7 +305,7 @@ class Catalog(Part):
         self._index_machine(instance, lease_id)
         growth = self.index.put(key, record, instance.service_id, replaced, hidden=hidden)
         if state.accounts is not None and growth:
-            used = state.accounts.of_service[place.service_id].used
+            used = state.accounts.of_service[service_key.service_id].used
             used["bytes"] += growth
             if replaced is None:
                 used["instances"] += 1

@@ -88,22 +88,22 @@ def read(reader: SectionReader, count: int, index: ServiceIndex) -> Iterator[tup
     Yields each record, its instance, and the time until which its overdue lease is kept from expiring, or None.
     """
     # Equal values share one object, as they did before the snapshot.
-    place_of, shared = dict[InstanceKey, InstanceKey]().setdefault, dict[int, int]().setdefault
+    service_key_of, shared = dict[InstanceKey, InstanceKey]().setdefault, dict[int, int]().setdefault
     for _ in range(count):
         service_id, revision, record_count = reader.row(tuple[str, int, int])
-        service_key, hidden = canonical(service_id), set[int]()
+        canonical_id, hidden = canonical(service_id), set[int]()
         service = ServiceView(service_id, revision, hidden=hidden)
         for _ in range(record_count):
             row = reader.row(_RecordRow)
             encoded = bytes(row.instance)
             instance = decode_instance(encoded)
             key = key_of(instance)
-            if key.service_id != service_key:
+            if key.service_id != canonical_id:
                 raise DataDamaged(f"snapshot: service {service_id!r} holds an instance of {key.service_id!r}")
-            place = InstanceKey(key.region_id, service_key, "")
+            service_key = InstanceKey(key.region_id, canonical_id, "")
             record = _RECORD_CLASSES[row.source](
                 encoded,
-                place_of(place, place),
+                service_key_of(service_key, service_key),
                 key.instance_id,
                 row.lease_id,
                 row.revision,

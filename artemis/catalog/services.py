@@ -28,13 +28,13 @@ Version = tuple[int, frozenset[int]]
 class ServiceView:
     """A service with instances or routes. Valid until the next ``apply``, or forever if it is frozen. Read only."""
 
-    __slots__ = ("_by_name", "_owner", "_place", "_size", "held", "hidden", "revision", "routes", "service_id")
+    __slots__ = ("_by_name", "_owner", "_service_key", "_size", "held", "hidden", "revision", "routes", "service_id")
 
     def __init__(
         self,
         service_id: str,
         revision: int,
-        place: InstanceKey | None = None,
+        service_key: InstanceKey | None = None,
         by_name: dict[str | InstanceKey, Record] | None = None,
         owner: object = None,
         held: frozenset[int] = frozenset(),
@@ -49,11 +49,11 @@ class ServiceView:
 
         Equal revisions imply equal listed records and routes, even if the service was removed and created again.
         """
-        self._place = place
-        """The region and service (``Record.place``) that most records of this service share."""
+        self._service_key = service_key
+        """The region and service (``Record.service_key``) that most records of this service share."""
         self._by_name: dict[str | InstanceKey, Record] = {} if by_name is None else by_name
-        """The records, keyed by instance id if they are in the region of ``_place``, otherwise by their full key. This
-        saves a key object for most records."""
+        """The records, keyed by instance id if they are in the region of ``_service_key``, otherwise by their full key.
+        This saves a key object for most records."""
         self._size = 0
         """Sum of ``Record.size``. Only the views in an index have it."""
         self.hidden = hidden
@@ -109,7 +109,7 @@ class ServiceView:
         return ServiceView(
             self.service_id,
             self.revision,
-            self._place,
+            self._service_key,
             self._by_name,
             held=held,
             hidden=self.hidden,
@@ -122,13 +122,15 @@ class ServiceView:
 
     def add(self, record: Record) -> None:
         """Add a record, or replace the one with its key. Only the index that owns the view may call this."""
-        if self._place is None:
-            self._place = record.place
-        in_place = record.place is self._place or record.place.region_id == self._place.region_id
-        self._by_name[record.instance_id if in_place else record.key] = record
+        own = record.service_key
+        if self._service_key is None:
+            self._service_key = own
+        in_main_region = own is self._service_key or own.region_id == self._service_key.region_id
+        self._by_name[record.instance_id if in_main_region else record.key] = record
 
     def _name(self, key: InstanceKey) -> str | InstanceKey:
-        return key.instance_id if self._place is not None and key.region_id == self._place.region_id else key
+        shared = self._service_key
+        return key.instance_id if shared is not None and key.region_id == shared.region_id else key
 
     def __iter__(self) -> Iterator[Record]:
         """All records, including hidden ones, without a copy."""
@@ -157,7 +159,9 @@ class _IdIndex:
     __slots__ = ("_next_position", "_rows")
 
     def __init__(self, service: ServiceView) -> None:
-        self._rows = sorted([(each.instance_id, each.place.region_id, number) for number, each in enumerate(service)])
+        self._rows = sorted(
+            [(each.instance_id, each.service_key.region_id, number) for number, each in enumerate(service)]
+        )
         """The instance id, the region, and a position that ascends in the order of first registration."""
         self._next_position = len(service)
 
@@ -169,7 +173,7 @@ class _IdIndex:
         del self._rows[bisect_left(self._rows, (key.instance_id, key.region_id))]
 
     def position(self, record: Record) -> int:
-        return self._rows[bisect_left(self._rows, (record.instance_id, record.place.region_id))][2]
+        return self._rows[bisect_left(self._rows, (record.instance_id, record.service_key.region_id))][2]
 
     def matching(self, instance_id: str, prefix: str) -> list[tuple[str, str, int]]:
         """The rows with this id, or whose id starts with ``prefix``, in order of position."""
@@ -222,8 +226,9 @@ class ServiceIndex:
         if service is None:
             return None
         # ServiceView.find, inlined because every write and heartbeat comes through here.
-        place = service._place
-        return service._by_name.get(key.instance_id if place is not None and key.region_id == place.region_id else key)
+        shared = service._service_key
+        in_main_region = shared is not None and key.region_id == shared.region_id
+        return service._by_name.get(key.instance_id if in_main_region else key)
 
     def with_id_or_prefix(self, service_id: str, instance_id: str, prefix: str) -> list[Record]:
         """The records of a service that have an id, or an id with a prefix, in any region. All ids are canonical.
@@ -247,13 +252,13 @@ class ServiceIndex:
             self._id_indexes[service_id] = _IdIndex(self._services[service_id])
         return self._id_indexes[service_id]
 
-    def place_of(self, key: InstanceKey) -> InstanceKey:
-        """``Record.place`` for a new instance, shared with the other records of its service if possible."""
+    def service_key_of(self, key: InstanceKey) -> InstanceKey:
+        """``Record.service_key`` for a new instance, shared with the other records of its service if possible."""
         service = self._services.get(key.service_id)
-        place = None if service is None else service._place
-        if place is None or place.region_id != key.region_id:
+        service_key = None if service is None else service._service_key
+        if service_key is None or service_key.region_id != key.region_id:
             return InstanceKey(key.region_id, key.service_id, "")
-        return place
+        return service_key
 
     def service(self, service_id: str) -> ServiceView | None:
         return self._services.get(canonical(service_id))
@@ -282,7 +287,7 @@ class ServiceIndex:
 
     def hides(self, record: Record) -> bool:
         """Whether a stored record is hidden from lookups."""
-        return record.lease_id in self._services[record.place.service_id].hidden
+        return record.lease_id in self._services[record.service_key.service_id].hidden
 
     def routes_of(self, service_id: str) -> Routes | None:
         """The routes of a service (canonical id)."""
@@ -291,7 +296,7 @@ class ServiceIndex:
 
     def hide(self, record: Record, revision: int, *, hidden: bool) -> None:
         """Hide a record from lookups, or show it again."""
-        service = self._owned(record.place.service_id)
+        service = self._owned(record.service_key.service_id)
         service.revision = revision
         # Most services never have a hidden record, and an empty set for each would take megabytes.
         ids = service.hidden if isinstance(service.hidden, set) else set[int]()
@@ -336,7 +341,7 @@ class ServiceIndex:
             if service.service_id != service_id:  # otherwise keep the string that the keys share
                 service.service_id = service_id
             service.revision = record.revision
-            if record.place is service._place:
+            if record.service_key is service._service_key:
                 service._by_name[record.instance_id] = record
             else:
                 service.add(record)
@@ -361,7 +366,7 @@ class ServiceIndex:
 
     def replace(self, old: Record, new: Record, revision: int, *, hidden: bool) -> None:
         """Store ``new`` instead of ``old``, which has the same key and lease."""
-        service, growth = self._owned(new.place.service_id), new.size - old.size
+        service, growth = self._owned(new.service_key.service_id), new.size - old.size
         service.add(new)
         self.hide(new, revision, hidden=hidden)
         self._digest += _checksum(new) - _checksum(old)
@@ -423,7 +428,7 @@ class ServiceIndex:
             service = ServiceView(
                 service.service_id,
                 service.revision,
-                service._place,
+                service._service_key,
                 service._by_name.copy(),
                 self._owner,
                 hidden=set(service.hidden) or _NOTHING,

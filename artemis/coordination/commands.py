@@ -39,7 +39,7 @@ class CloseSession(Command, frozen=True, tag=92):
 
 
 class Acquire(Command, frozen=True, tag=93):
-    """Take a lock or join its queue. A session that already has a claim keeps its place or token.
+    """Take a lock or join its queue. A session that already has a claim keeps its position or token.
 
     A client numbers its acquisitions in ``attempt``. Once it has released attempt N, attempts up to N are refused. So a
     delayed ``Acquire`` cannot take a lock for a client that has given up.
@@ -62,7 +62,8 @@ class Acquire(Command, frozen=True, tag=93):
 
 
 class Release(Command, frozen=True, tag=94):
-    """Give up a lock or a place in its queue, unless the claim belongs to a later attempt. 0 stands for any attempt."""
+    """Give up a lock or a position in its queue, unless the claim belongs to a later attempt. 0 stands for any
+    attempt."""
 
     since_format = 7
     lock: str

@@ -5,7 +5,7 @@ holder releases it, when its session ends, or when it was revoked and the deadli
 has passed. Only ``force`` ends a tenure sooner than its holder expects.
 
 Successors are chosen at the end of the same entry, after sessions have expired. So a waiter whose session ends in that
-entry is not granted the lock, and one whose renewal is in that entry keeps its place.
+entry is not granted the lock, and one whose renewal is in that entry keeps its position.
 
 A claim *relies on a hold* if its instance has timed out, and is listed only because of self-preservation or an overload
 (``artemis.coordination.holds``).

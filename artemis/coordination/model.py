@@ -129,7 +129,7 @@ class Session(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=T
 
 
 class LockClaim(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A session's place in the queue of a lock, or its tenure."""
+    """A session's position in the queue of a lock, or its tenure."""
 
     lock: str
     session_id: str

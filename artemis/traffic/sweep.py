@@ -155,7 +155,7 @@ def candidates(target: Target, catalog: Catalog, *, derived: bool = True, worker
     if target.kind == "instance" and workers:
         index = catalog.copies.index_of(target.service_id)
         found = index.with_id_or_prefix(target.service_id, target.name, worker_prefix(target.name))
-        return [each for each in found if each.place.region_id == target.region_id and each.source != "failover"]
+        return [each for each in found if each.service_key.region_id == target.region_id and each.source != "failover"]
     if target.kind == "instance":
         key = InstanceKey(target.region_id, target.service_id, target.name)
         record = catalog.copies.index_of(key.service_id).find(key)

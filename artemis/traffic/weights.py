@@ -99,7 +99,7 @@ class TrafficSplit:
             self._pool_by_path[group.path] = pool
             for instance_id in group.instance_ids:
                 self._static_pools.setdefault(instance_id, []).append(pool)
-        self._pools_by_place: dict[tuple[str | None, str | None, str | None, bool], Pools] = {}
+        self._pools_by_location: dict[tuple[str | None, str | None, str | None, bool], Pools] = {}
         self._counts = Counter[str]()
         self._own_totals = Counter[str]()
         self._count = self._own_total = 0
@@ -111,10 +111,10 @@ class TrafficSplit:
         ``is_failover``: the instance is a failover copy from another region. That cannot be inferred from its fields:
         any id may contain ``@``, and its ``region_id`` is whatever it registered with.
         """
-        place = (instance.region_id, instance.zone_id, instance.group_id, is_failover)
-        pools = self._pools_by_place.get(place)
+        location = (instance.region_id, instance.zone_id, instance.group_id, is_failover)
+        pools = self._pools_by_location.get(location)
         if pools is None:
-            pools = self._pools_by_place[place] = self._pools_at(instance, is_failover)
+            pools = self._pools_by_location[location] = self._pools_at(instance, is_failover)
         if static := self._static_pools.get(instance.instance_id):
             return tuple(dict.fromkeys((*pools, *static)))
         if not pools and self._heaviest is not None and is_failover:

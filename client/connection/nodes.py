@@ -15,7 +15,7 @@ from artemis.errors import InvalidInput
 
 AVOID_BASE_S = 1.0
 """A node is avoided for up to this many seconds after its first failure. Each further failure doubles the time."""
-AVOID_MAX_S = 30.0
+AVOID_S_MAX = 30.0
 DISCOVERY_BELOW_NODES = 3
 """A client configured with fewer nodes discovers the others from the cluster."""
 DISCOVERY_INTERVAL_S = 60.0
@@ -142,7 +142,7 @@ class NodeSelector:
     def failed(self, node: str, now: float) -> None:
         """Back off from ``node`` for a jittered time that doubles with each failure."""
         health = self._health.get(node) or _NodeHealth()  # the node may have left the cluster
-        ceiling_s = doubled(AVOID_BASE_S, AVOID_MAX_S, times=health.failures)
+        ceiling_s = doubled(AVOID_BASE_S, AVOID_S_MAX, times=health.failures)
         health.failures += 1
         health.failed_at, health.backoff_s = now, self._rng.uniform(ceiling_s / 2, ceiling_s)
 

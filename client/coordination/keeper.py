@@ -58,7 +58,7 @@ _TOKEN_REFUSED = ("http-401", "http-403")
 _REVOCATIONS = {
     "operator": "an operator revoked it",
     "moved": "an operator moved the primary",
-    "unavailable": "its instance is no longer available",
+    "unavailable": "its instance no longer serves",
 }
 
 

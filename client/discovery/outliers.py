@@ -22,7 +22,7 @@ from artemis.model import Instance, InstanceKey, key_of
 
 AVOID_BASE_S = 1.0
 """Duration of the first ejection of an address."""
-AVOID_MAX_S = 30.0
+AVOID_S_MAX = 30.0
 EJECTION_SCORE = 5.0
 HEALTHY_SCORE_MAX = 2.0
 ERROR_STATUS_SCORE = 1.0
@@ -98,7 +98,7 @@ class FailureTracker:
         # A call that began before the previous ejection ended does not lengthen it, so concurrent failures count once.
         if began >= health.failed_at + health.ejection_s:
             is_repeated = health.is_on_probation or began < health.failed_at + 4 * health.ejection_s
-            health.ejection_s = doubled(health.ejection_s, AVOID_MAX_S) if is_repeated else AVOID_BASE_S
+            health.ejection_s = doubled(health.ejection_s, AVOID_S_MAX) if is_repeated else AVOID_BASE_S
         health.failed_at = now
         health.avoid_until = health.ejected_until = now + health.ejection_s
         self.has_ejected = True

@@ -88,7 +88,7 @@ def scanned(target, registry):
         record
         for record in registry.whole_service(target.service_id) or ()
         if (record.instance_id == target.name or record.instance_id.startswith(worker_prefix(target.name)))
-        and record.place.region_id == target.region_id
+        and record.service_key.region_id == target.region_id
     ]
 
 

@@ -23,10 +23,10 @@ PATIENT = RetryPolicy(budget_s=60, read_timeout_s=30)
 def hurry(monkeypatch):
     """Shorten the sync's pauses."""
     monkeypatch.setattr(wakeup, "DEBOUNCE_S", 0.002)
-    monkeypatch.setattr(informer, "BACKOFF_MIN_S", 0.02)
-    monkeypatch.setattr(informer, "BACKOFF_MAX_S", 0.05)
+    monkeypatch.setattr(informer, "BACKOFF_S_MIN", 0.02)
+    monkeypatch.setattr(informer, "BACKOFF_S_MAX", 0.05)
     monkeypatch.setattr(exporter, "RETRY_S", 0.05)
-    monkeypatch.setattr(exporter, "RETRY_MAX_S", 0.2)
+    monkeypatch.setattr(exporter, "RETRY_S_MAX", 0.2)
     monkeypatch.setattr(catalog, "HIDDEN_RELOAD_S", 0.5)
     monkeypatch.setattr(exporter, "HIDDEN_RELOAD_S", 0.5)
     monkeypatch.setattr(sync, "TICK_S", 0.05)

@@ -233,7 +233,7 @@ class WorkerPool(Processes):
             http=config.http,
             log_level=config.log_level,
             log_style=config.log_format,
-            location=dict(deployment.place),
+            location=dict(deployment.location),
             properties=dict(deployment.properties),
             weaknesses=list(deployment.weaknesses),
             tls=None if certificates is None else (certificates.contents, certificates.policy),

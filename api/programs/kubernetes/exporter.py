@@ -41,7 +41,7 @@ from artemis.api.programs.mirror.wakeup import Wakeup
 from artemis.client import ArtemisError, LockLost
 
 RETRY_S = 1.0
-RETRY_MAX_S = 15.0
+RETRY_S_MAX = 15.0
 FIRST_PASS_STALL_S = 5.0
 """The first pass counts as complete if the writes that remain have made no progress for this long."""
 _NO_ENDPOINTS = Exported({}, [])
@@ -66,7 +66,7 @@ class _Attempt:
     problem: Problem | None = None
     failures: int = 0
     retry_at: float = math.inf
-    backoff: Backoff = field(default_factory=lambda: Backoff(RETRY_S, RETRY_MAX_S))
+    backoff: Backoff = field(default_factory=lambda: Backoff(RETRY_S, RETRY_S_MAX))
     not_before: float = -math.inf
     """Earliest time of the next attempt, from ``Retry-After``.
 

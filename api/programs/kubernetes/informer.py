@@ -24,7 +24,7 @@ from artemis.api.programs.kubernetes.settings import Direction
 from artemis.api.programs.kubernetes.status import Problem, Status
 from artemis.api.programs.mirror.backoff import Backoff
 
-WATCH_MIN_S = 1.0
+WATCH_S_MIN = 1.0
 """If the server ends a watch sooner than this, the informer backs off and lists again before the next watch."""
 WATCH_LIMIT_S = 40.0
 """Client-side timeout of a watch. The server should end it earlier, so a timeout suggests a dead connection."""
@@ -34,8 +34,8 @@ RELIST_S = 300.0
 Periodic lists are needed because, after a restore of etcd, a watch from a ``resourceVersion`` newer than the backup
 would stay silent forever.
 """
-BACKOFF_MIN_S = 0.25
-BACKOFF_MAX_S = 5.0
+BACKOFF_S_MIN = 0.25
+BACKOFF_S_MAX = 5.0
 
 
 def by_service(slices: Iterable[EndpointSlice]) -> dict[str, list[EndpointSlice]]:
@@ -68,7 +68,7 @@ class Informer(Generic[R]):
         self._on_change = on_change
         self._query = {"labelSelector": ",".join(map("=".join, labels.items()))} if labels else {}
         self._subject = f"{kind.__name__}s in namespace {namespace}"
-        self._backoff = Backoff(BACKOFF_MIN_S, BACKOFF_MAX_S)
+        self._backoff = Backoff(BACKOFF_S_MIN, BACKOFF_S_MAX)
         self._version = ""
         """The ``resourceVersion`` of the last list or event."""
         self._watch_limit: asyncio.Timeout | None = None
@@ -154,7 +154,7 @@ class Informer(Generic[R]):
         while self.is_current and (started := time.monotonic()) < relist_at:
             try:
                 await self._watch()
-                if time.monotonic() - started < WATCH_MIN_S:
+                if time.monotonic() - started < WATCH_S_MIN:
                     return False
             except TimeoutError:
                 if self.is_current:

@@ -9,12 +9,12 @@ import time
 from artemis.client.connection.backpressure import parse_retry_after
 from artemis.common.backoff import ExponentialBackoff
 
-RETRY_AFTER_MAX_S = 60.0
+RETRY_AFTER_S_MAX = 60.0
 
 
 def retry_after_s(header: str) -> float:
     """Return the seconds that a ``Retry-After`` header asks for, up to a limit. 0 if it is invalid."""
-    return min(parse_retry_after(header, time.time()), RETRY_AFTER_MAX_S)
+    return min(parse_retry_after(header, time.time()), RETRY_AFTER_S_MAX)
 
 
 class Backoff(ExponentialBackoff):

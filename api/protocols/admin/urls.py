@@ -63,7 +63,7 @@ def admin_write(path: str, handler: Handler, operation: Operation) -> RouteSpec:
 def routes(components: Components) -> Iterator[BaseRoute]:
     deps = components.deps
     checks = CheckRoutes(deps, components.deployment)
-    backup = BackupRoute(deps, str(components.deployment.place["appId"] or ""))
+    backup = BackupRoute(deps, str(components.deployment.location["appId"] or ""))
     regions = RegionRoutes(deps, components.deployment)
     specs = (
         route(POST, "/pull-out", partial(traffic.pull_out, deps), operations.PULL_OUT),

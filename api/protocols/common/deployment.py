@@ -35,7 +35,7 @@ SOURCES: Mapping[str, int] = {"flags": 1, "environment": 2, "file": 3, "defaults
 class Deployment:
     """The location and the settings of a node."""
 
-    place: Mapping[str, str | int | None]
+    location: Mapping[str, str | int | None]
     """Where the node runs, with the field names of the Java server: ``appId``, ``ip``, …."""
     properties: Mapping[str, str]
     """Every setting by name, as a string. Secrets are hidden."""
@@ -82,7 +82,7 @@ class Deployment:
 
     def become(self, other: Deployment) -> None:
         """Copy the fields that depend on settings from ``other``, after a reload."""
-        self.place, self.properties, self.weaknesses = other.place, other.properties, other.weaknesses
+        self.location, self.properties, self.weaknesses = other.location, other.properties, other.weaknesses
 
 
 def of_config(config: Config) -> Deployment:

@@ -76,7 +76,7 @@ OPERATIONS = (
     CoordinationOperation(
         "acquireLock",
         "Acquire a lock, or queue for it",
-        "A repeated request returns the same place in the queue, or the same fencing token. With `wait_ms`, "
+        "A repeated request returns the same position in the queue, or the same fencing token. With `wait_ms`, "
         "the response comes as soon as the claim no longer waits. The lock `primary/SERVICE`, with an "
         "`instance`, elects the primary of that service.",
         schemas.AcquireLock,

@@ -200,7 +200,9 @@ class DefinitionReads:
         view, refs = registry.frozen_service(service_id), list[ObjectRef]()
         async for chunk in slices(() if view is None else view.all_records):
             permanent = [record for record in chunk if record.source == "own" and record.permanent]
-            refs += [ObjectRef("instance", service_id, each.instance_id, each.place.region_id) for each in permanent]
+            refs += [
+                ObjectRef("instance", service_id, each.instance_id, each.service_key.region_id) for each in permanent
+            ]
             await slicer.spend(len(chunk))
         return sorted(ref for ref in refs if ref > after)
 

@@ -266,8 +266,8 @@ class ObjectPlanner:
         return Comparison(RegisterChecked((checked,)), fields, warnings, filled.credentials)
 
     async def _rule(self, rule: Rule, ref: ObjectRef) -> Comparison:
-        management = self._registry.traffic
-        stored = management.routing.rules.get(ScopedName(ref.service_id, ref.name))
+        traffic = self._registry.traffic
+        stored = traffic.routing.rules.get(ScopedName(ref.service_id, ref.name))
         stored = None if stored is None or stored.deleted else stored
         planner = await self._rule_planner(ref, stored)
         sizes = planner.registered
@@ -301,7 +301,7 @@ class ObjectPlanner:
                 warnings.append(f"group {shown(key.name)} was rolled back; it stays out until bring-back")
         edits = await self._services.rules.weight_edits(rule.service_id, rule.name, weights, planned=sizes)
         step = Manage(bounded_edits(keeping_out(edits, planner, weights)), self._by)
-        check_cost(step, management)
+        check_cost(step, traffic)
         warnings = list(dict.fromkeys(warnings))  # a rolled-back group has added the same warning for each zone
 
         if stored is None:

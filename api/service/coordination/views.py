@@ -35,7 +35,7 @@ class ClaimInfo(Struct, gc=False):
     attempt: Revision
     state: ClaimState
     token: FencingToken | None
-    position: Annotated[int, Meta(description="Place in the queue, from 1.")] | None
+    position: Annotated[int, Meta(description="Position in the queue, from 1.")] | None
     since_at: Time
     reason: RevocationReason | None
     service_id: str | None

@@ -113,7 +113,7 @@ class CatalogReads:
         return self._node.registry.lease(lease_id)
 
     @property
-    def management(self) -> Traffic:
+    def traffic(self) -> Traffic:
         """Pull-outs, groups, rules and the operation log, which the management API lists row by row. Read only."""
         return self._node.registry.traffic
 
@@ -124,9 +124,9 @@ class CatalogReads:
 
     def had_canary(self, service_id: str) -> bool:
         """Whether a service (canonical id) has a canary rule, or had one recently."""
-        management = self._node.registry.traffic
-        is_stored = ScopedName(service_id, CANARY) in management.routing.rules
-        return is_stored or management.retention.forgotten.has_canary_rule(service_id)
+        traffic = self._node.registry.traffic
+        is_stored = ScopedName(service_id, CANARY) in traffic.routing.rules
+        return is_stored or traffic.retention.forgotten.has_canary_rule(service_id)
 
     async def with_canary_reloads(self, changes: Sequence[Change]) -> Sequence[Change]:
         """Adapt ``changes`` for a client whose lookups omit the instances to which the canary rule gives no traffic.

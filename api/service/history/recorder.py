@@ -37,7 +37,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 ROUND_INTERVAL_S = 1.0
-WRITE_DELAY_MAX_S = 10.0
+WRITE_DELAY_S_MAX = 10.0
 """How long rounds may skip the write."""
 EARLY_WRITE_OBSERVATIONS = 5_000
 """With this many queued, a round begins at once."""
@@ -234,7 +234,7 @@ class Recorder:
         await thread.call(store.free_disk_space)
         # A new member learns its cluster id before its first entry.
         if not is_waiting and (self._node.registry.applied_index or self._skipped_index) and self._is_write_due():
-            self._write_by = time.monotonic() + WRITE_DELAY_MAX_S
+            self._write_by = time.monotonic() + WRITE_DELAY_S_MAX
             self._queued_before = 0
             writer = await self._open(store)
             if (unwritten := self._unwritten) is not None:

@@ -13,7 +13,7 @@ from artemis.coordination import primaries
 from artemis.regions import commands as regions
 from artemis.registry import Registry
 from artemis.teams import model as teams
-from artemis.traffic import part as management
+from artemis.traffic import part as traffic
 
 WARNING_SHARE = 0.8
 
@@ -51,7 +51,7 @@ def cluster_limits(registry: Registry) -> list[ClusterLimit]:
         _counting(
             "management_bytes",
             registry.traffic.used_bytes,
-            management.SIZE_BYTES_MAX,
+            traffic.SIZE_BYTES_MAX,
             "bytes for pull-outs, groups and route rules",
         ),
         _counting(

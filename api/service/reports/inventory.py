@@ -323,7 +323,7 @@ class InventoryService:
         instance = record.instance
         match column:
             case "health":
-                view = self._node.registry.whole_service(record.place.service_id)
+                view = self._node.registry.whole_service(record.service_key.service_id)
                 return None if view is None else _state_rank(view, record, instance)
             case "address":
                 return (host := machine_of(instance)) and f"{host} {instance.port or instance.url}"
@@ -348,11 +348,11 @@ class InventoryService:
 
     def _matches(self, record: Record, wanted: InstanceFilter) -> bool:
         if wanted.health == "held":  # decided first, because ``artemis wait`` asks, and it needs no decoding
-            view = self._node.registry.whole_service(record.place.service_id)
+            view = self._node.registry.whole_service(record.service_key.service_id)
             if view is None or record.lease_id not in view.held:
                 return False
-        instance, management = record.instance, self._node.registry.traffic
-        if wanted.region_id is not None and wanted.region_id not in management.regions_of(instance):
+        instance, traffic = record.instance, self._node.registry.traffic
+        if wanted.region_id is not None and wanted.region_id not in traffic.regions_of(instance):
             return False
         if not wanted.matches(instance):
             return False
@@ -382,7 +382,7 @@ class InventoryService:
     def _state_of(self, record: Record) -> InstanceState | None:
         """None if the lease has expired since ``record`` was read."""
         registry = self._node.registry
-        lease, view = registry.lease(record.lease_id), registry.whole_service(record.place.service_id)
+        lease, view = registry.lease(record.lease_id), registry.whole_service(record.service_key.service_id)
         if view is None or (lease is None and record.imported_from is None):
             return None
         record = view.find(record.key) or record  # its verdicts may have changed
@@ -408,7 +408,7 @@ class InventoryService:
 
     def _is_unhealthy(self, record: Record, *, with_warnings: bool = False) -> bool:
         """Whether an instance fails a check, or is listed but not available. A pull-out is not a problem."""
-        view = self._node.registry.whole_service(record.place.service_id)
+        view = self._node.registry.whole_service(record.service_key.service_id)
         if view is None:
             return False
         state = RoutingTable(view).state(record, record.instance)

@@ -138,7 +138,7 @@ async def _count_machines(
             for record in chunk:
                 instance = record.instance
                 if record.source == "own" and (ip := machine_of(instance)) and ip >= first_ip:
-                    machine = _row_of(machines, registry, ip, record.place.region_id)
+                    machine = _row_of(machines, registry, ip, record.service_key.region_id)
                     _add(machine, view.service_id, instance, table.state(record, instance))
             await slicer.spend(total_weight(chunk))
     return list(machines.values())
@@ -146,11 +146,11 @@ async def _count_machines(
 
 def _row_of(machines: dict[Cursor, MachineCounts], registry: Registry, ip: str, region_id: str) -> MachineCounts:
     """Return the row of a machine, after adding an empty row to ``machines`` if it has none."""
-    management = registry.traffic
-    if not region_id and len(management.home_regions) == 1:
-        region_id = management.home_regions[0]
+    traffic = registry.traffic
+    if not region_id and len(traffic.home_regions) == 1:
+        region_id = traffic.home_regions[0]
     if (ip, region_id) not in machines:
-        is_out = bool(management.operations_on(Target("server", region_id, name=ip)))
+        is_out = bool(traffic.operations_on(Target("server", region_id, name=ip)))
         machines[ip, region_id] = MachineCounts(ip, region_id, [], [], [], 0, 0, 0, is_out)
     return machines[ip, region_id]
 

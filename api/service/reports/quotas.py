@@ -89,9 +89,9 @@ async def _largest_services(registry: Registry, *, by_bytes: bool) -> Ranking:
 
 
 async def _most_management_bytes(registry: Registry) -> Ranking:
-    management, amounts = registry.traffic, Counter[str]()
-    routing, counts_deleted = management.routing, not management.retention.is_active
-    tables: list[Table[Any, Any]] = [management.operations, routing.groups, routing.rules, routing.logical]
+    traffic, amounts = registry.traffic, Counter[str]()
+    routing, counts_deleted = traffic.routing, not traffic.retention.is_active
+    tables: list[Table[Any, Any]] = [traffic.operations, routing.groups, routing.rules, routing.logical]
     for table in tables:
         async for keys in slices(list(table), MEDIUM_BATCH_SIZE):
             for key in keys:

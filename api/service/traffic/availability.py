@@ -120,9 +120,9 @@ async def availability_batches(
 
     ``only``: the records to examine, in place of all. Discovery filters would then see only these.
     """
-    management, view = registry.traffic, registry.whole_service(service_id)
+    traffic, view = registry.traffic, registry.whole_service(service_id)
     assumptions = tuple(
-        {alias: is_out for target, is_out in assumed.items() for alias in management.aliases(target)}
+        {alias: is_out for target, is_out in assumed.items() for alias in traffic.aliases(target)}
         for assumed in assumptions
     )
     held = frozenset[int]() if view is None else view.held
@@ -132,9 +132,7 @@ async def availability_batches(
     if not with_failover:
         # Pull-outs apply to the imported service, not to its failover records.
         records = tuple([record for record in records if record.source != "failover"])
-    logical = [
-        row.instance.replace(status="up") for row in management.routing.logical.of_service(canonical(service_id))
-    ]
+    logical = [row.instance.replace(status="up") for row in traffic.routing.logical.of_service(canonical(service_id))]
     members: list[Record | Instance] = [*records, *logical]
     hidden: list[set[int]] = [set() for _ in assumptions]
     if filters is not None and view is not None:
@@ -151,16 +149,16 @@ async def availability_batches(
 async def _unfiltered(
     registry: Registry, members: Sequence[Record | Instance], held: Container[int], assumptions: Sequence[Assumed]
 ) -> AsyncIterator[list[list[Availability]]]:
-    management = registry.traffic
+    traffic = registry.traffic
     async for chunk in slices(members, HEAVY_BATCH_SIZE):
         results: list[list[Availability]] = [[] for _ in assumptions]
         for each in chunk:
             record, instance = (each, each.instance) if isinstance(each, Record) else (None, each)
             key = each.key
-            targets = tuple(management.targets(instance, key))
+            targets = tuple(traffic.targets(instance, key))
             if registry.reserved.covers(key):
-                targets = tuple(target for target in targets if management.applies_to(target, key))
-            actual = [target for target in targets if target in management.operations and management.is_out(target)]
+                targets = tuple(target for target in targets if traffic.applies_to(target, key))
+            actual = [target for target in targets if target in traffic.operations and traffic.is_out(target)]
             is_held = record is not None and record.lease_id in held
             is_hidden = record is not None and (record.failing or record.drained)
             is_up = is_serving(instance) and not is_held

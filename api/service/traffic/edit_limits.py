@@ -61,20 +61,20 @@ def bounded_edits(edits: Iterable[Edit]) -> tuple[Edit, ...]:
     return tuple(found)
 
 
-def check_cost(command: Manage, management: Traffic) -> None:
+def check_cost(command: Manage, traffic: Traffic) -> None:
     """Raise ``Rejected`` if ``command`` would write too much in the current state.
 
     Also rejects logical instances beyond ``LOGICAL_MAX``. A single removal is not charged for its row or its service's
     routes.
     """
-    logical = management.routing.logical
+    logical = traffic.routing.logical
     put = [edit for edit in command.edits if isinstance(edit, PutLogical)]
-    added = sum(_row_of(edit, management)[0] not in logical for edit in put)
+    added = sum(_row_of(edit, traffic)[0] not in logical for edit in put)
     if added and len(logical) + added > LOGICAL_MAX:
         raise Rejected(f"serviceInstances: the registry has room for {LOGICAL_MAX} logical instances")
     if _is_change_of_weights(command):
-        _check_change_of_weights(command, management)
-    elif _exceeds(WRITTEN_BYTES_MAX, command, management):
+        _check_change_of_weights(command, traffic)
+    elif _exceeds(WRITTEN_BYTES_MAX, command, traffic):
         raise Rejected(
             f"one request must not write more than {WRITTEN_BYTES_MAX} bytes, and each change writes the reason, its "
             "whole group, rule or list of operations, and the routes of its service and of all that have logical "
@@ -82,8 +82,8 @@ def check_cost(command: Manage, management: Traffic) -> None:
         )
 
 
-def _exceeds(bytes_max: int, command: Manage, management: Traffic) -> bool:
-    return any(written > bytes_max for written in accumulate(_written(command, management)))
+def _exceeds(bytes_max: int, command: Manage, traffic: Traffic) -> bool:
+    return any(written > bytes_max for written in accumulate(_written(command, traffic)))
 
 
 def _is_change_of_weights(command: Manage) -> bool:
@@ -91,19 +91,19 @@ def _is_change_of_weights(command: Manage) -> bool:
     return not command.by.is_java and any(isinstance(edit, PutLink | ReleaseLink) for edit in command.edits)
 
 
-def _check_change_of_weights(command: Manage, management: Traffic) -> None:
+def _check_change_of_weights(command: Manage, traffic: Traffic) -> None:
     """Raise ``Rejected`` if a change of one rule's weights writes too much. One that adds links has the lower limit."""
     puts = [edit for edit in command.edits if isinstance(edit, PutLink)]
     added = {edit.group.canonical for edit in puts}
-    if puts and isinstance(rule := _row_of(puts[0], management)[1], RouteRule):
+    if puts and isinstance(rule := _row_of(puts[0], traffic)[1], RouteRule):
         added -= {link.group for link in rule.links}
     others = tuple([edit for edit in command.edits if not isinstance(edit, DeleteLink)])
     is_rollback = any(isinstance(edit, Begin) for edit in others)
     removed_count = len(command.edits) - len(others)
     grows = len(added) > removed_count and not is_rollback
-    if grows and _exceeds(WRITTEN_BYTES_MAX, Manage(others, command.by), management):
+    if grows and _exceeds(WRITTEN_BYTES_MAX, Manage(others, command.by), traffic):
         bytes_max = WRITTEN_BYTES_MAX
-    elif _exceeds(RULE_BYTES_MAX, command, management):
+    elif _exceeds(RULE_BYTES_MAX, command, traffic):
         bytes_max = RULE_BYTES_MAX
     else:
         return
@@ -114,23 +114,23 @@ def _check_change_of_weights(command: Manage, management: Traffic) -> None:
     )
 
 
-def written_bytes(command: Manage, management: Traffic) -> int:
+def written_bytes(command: Manage, traffic: Traffic) -> int:
     """The bytes that ``check_cost`` charges for a command. Unlike that function, this does not stop at a limit."""
-    return sum(_written(command, management))
+    return sum(_written(command, traffic))
 
 
-def services_of(edits: Iterable[Edit], management: Traffic) -> list[str]:
+def services_of(edits: Iterable[Edit], traffic: Traffic) -> list[str]:
     """Canonical ids of the services whose rows ``edits`` change, each once."""
-    return list(dict.fromkeys(_row_of(edit, management)[0].service_id for edit in edits))
+    return list(dict.fromkeys(_row_of(edit, traffic)[0].service_id for edit in edits))
 
 
-def _written(command: Manage, management: Traffic) -> Iterator[int]:
+def _written(command: Manage, traffic: Traffic) -> Iterator[int]:
     """Estimate the bytes that ``command`` writes, lazily, so that the caller can stop at the limit."""
-    author, routing = len(encode(command.by)), management.routing
+    author, routing = len(encode(command.by)), traffic.routing
     sizes: dict[Hashable, int] = {}
     services = set[str]()
     for edit in command.edits:
-        key, row = _row_of(edit, management)
+        key, row = _row_of(edit, traffic)
         if len(command.edits) == 1 and isinstance(edit, REMOVING):
             row = None
         elif isinstance(key, ScopedName | GroupKey):
@@ -157,16 +157,16 @@ def _written(command: Manage, management: Traffic) -> Iterator[int]:
                 yield from (linked(link.group) for link in rule.links)
 
 
-def _row_of(edit: Edit, management: Traffic) -> tuple[Target | ScopedName | GroupKey, object]:
+def _row_of(edit: Edit, traffic: Traffic) -> tuple[Target | ScopedName | GroupKey, object]:
     """The key of the row that ``edit`` changes, and the current row if the edit rewrites it."""
     match edit:
         case Begin() | End():
             target = edit.target.canonical
-            return target, management.operations.get(target)
+            return target, traffic.operations.get(target)
         case PutLogical() | DeleteLogical():
             named = edit.instance if isinstance(edit, PutLogical) else edit
             return ScopedName(canonical(named.service_id), canonical(named.instance_id)), None
     key = row_key_of(edit)
     if isinstance(key, GroupKey):
-        return key, management.routing.groups.get(key)
-    return key, management.routing.rules.get(key)
+        return key, traffic.routing.groups.get(key)
+    return key, traffic.routing.rules.get(key)

@@ -77,7 +77,7 @@ async def former_groups(
     return FormerGroups(untouched, tuple(unlinked))
 
 
-def left_behind(management: Traffic, rule: RouteRule, weights: Weights) -> FormerGroups:
+def left_behind(traffic: Traffic, rule: RouteRule, weights: Weights) -> FormerGroups:
     """Decide on the links of a deleted rule that is created again with ``weights``.
 
     Other links with a weight must go, because they would get requests. Those without one go as far as there is room.
@@ -86,7 +86,7 @@ def left_behind(management: Traffic, rule: RouteRule, weights: Weights) -> Forme
     weighted = [link.group for link in others if _has_weight(link)]
     former = [link.group for link in others if not _has_weight(link)]
     spare_edits = ITEMS_MAX - EDITS_PER_WEIGHT * len(weights) - 1  # one edit restores the rule itself
-    room = min(spare_edits, _removals_max(management, rule, weights)) - len(weighted)
+    room = min(spare_edits, _removals_max(traffic, rule, weights)) - len(weighted)
     return FormerGroups(frozenset(former), (*weighted, *former[: max(0, room)]))
 
 
@@ -106,29 +106,29 @@ def _former_links(rule: RouteRule, weights: Weights) -> dict[str, list[GroupKey]
     return by_name
 
 
-def _cost(management: Traffic, rule: RouteRule, written: Iterable[GroupKey]) -> int:
+def _cost(traffic: Traffic, rule: RouteRule, written: Iterable[GroupKey]) -> int:
     """The bytes that ``check_cost`` charges for staging and releasing the weights of the ``written`` links."""
     edits: list[Edit] = []
     for key in written:
         edits += [PutLink(rule.name, key, 0), ReleaseLink(rule.name, key)]
-    return written_bytes(Manage(tuple(edits), Author()), management)
+    return written_bytes(Manage(tuple(edits), Author()), traffic)
 
 
-def _removals_max(management: Traffic, rule: RouteRule, written: Iterable[GroupKey]) -> int:
+def _removals_max(traffic: Traffic, rule: RouteRule, written: Iterable[GroupKey]) -> int:
     """How many links a change may remove besides setting the weights of the ``written`` ones."""
-    spare_bytes = RULE_BYTES_MAX - _cost(management, rule, written)
+    spare_bytes = RULE_BYTES_MAX - _cost(traffic, rule, written)
     bytes_per_removal = len(encode(rule))
     return spare_bytes // 2 // bytes_per_removal
 
 
 async def _names_in_use(registry: Registry, rule: RouteRule) -> set[str]:
     """The names of the service's groups that have an instance, a member, a tag or a pull-out in any zone."""
-    service_id, management = canonical(rule.service_id), registry.traffic
-    names = {group_name(row.instance) for row in management.routing.logical.of_service(service_id)}
+    service_id, traffic = canonical(rule.service_id), registry.traffic
+    names = {group_name(row.instance) for row in traffic.routing.logical.of_service(service_id)}
     names |= {
         canonical(group.key.name).strip()
-        for group in management.routing.groups.of_service(service_id)
-        if group.members or group.tags or group.key.canonical.target in management.operations
+        for group in traffic.routing.groups.of_service(service_id)
+        if group.members or group.tags or group.key.canonical.target in traffic.operations
     }
     # An instance that a failover lists, or may list later, would count for the largest group if its own had no link.
     policy = registry.failover.policy_of(service_id)

@@ -116,13 +116,13 @@ async def locate_machine(
 
 async def _regions_of_machine(registry: Registry, address: str, *, out: bool) -> list[str]:
     """The regions of the instances at an address, or else of its pull-outs. A bring-back prefers the latter."""
-    management, stored, registered = registry.traffic, set[str](), set[str]()
-    async for chunk in slices(list(management.operations.regions)):
-        stored.update(each for each in chunk if Target("server", each, name=address) in management.operations)
+    traffic, stored, registered = registry.traffic, set[str](), set[str]()
+    async for chunk in slices(list(traffic.operations.regions)):
+        stored.update(each for each in chunk if Target("server", each, name=address) in traffic.operations)
     async for records in slices(registry.candidates(Target("server", "", name=address)), MEDIUM_BATCH_SIZE):
         own = [each for each in records if each.source == "own" and machine_of(each.instance) == address]
         registered.update(each.key.region_id for each in own)
     regions = (registered or stored) if out else (stored or registered)
-    if "" in regions and len(management.home_regions) == 1:  # a missing region is that of the members
-        regions = {each or management.home_regions[0] for each in regions}
+    if "" in regions and len(traffic.home_regions) == 1:  # a missing region is that of the members
+        regions = {each or traffic.home_regions[0] for each in regions}
     return sorted(regions)

@@ -24,10 +24,10 @@ UPKEEP_EDITS_MAX = 240
 class Rollbacks:
     """The rollbacks of one service at one moment. Names are canonical, and have no white space around them."""
 
-    def __init__(self, management: Traffic, service_id: str) -> None:
-        routing, service_id = management.routing, canonical(service_id)
+    def __init__(self, traffic: Traffic, service_id: str) -> None:
+        routing, service_id = traffic.routing, canonical(service_id)
         self._groups = dict.fromkeys(group.key.canonical for group in routing.groups.of_service(service_id))
-        self.pulled_out = dict.fromkeys(key for key in self._groups if _has_rollback(management, key))
+        self.pulled_out = dict.fromkeys(key for key in self._groups if _has_rollback(traffic, key))
         """The groups, zone by zone, that have the pull-out of a rollback. An ordered set."""
         resumed = {
             link.group.name.strip()
@@ -76,6 +76,6 @@ class Rollbacks:
         return edits
 
 
-def _has_rollback(management: Traffic, key: GroupKey) -> bool:
-    rows = filter(None, map(management.operations.get, management.aliases(key.target)))
+def _has_rollback(traffic: Traffic, key: GroupKey) -> bool:
+    rows = filter(None, map(traffic.operations.get, traffic.aliases(key.target)))
     return any(operation.name == ROLLBACK for row in rows for operation in row.operations)

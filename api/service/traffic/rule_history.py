@@ -42,12 +42,12 @@ class RuleHistory(NamedTuple):
     weight."""
 
 
-async def read_history(management: Traffic, rule: RouteRule) -> RuleHistory:
+async def read_history(traffic: Traffic, rule: RouteRule) -> RuleHistory:
     """Replay the rows of the operation log that concern a rule and its groups."""
-    keys = {management.routing.groups[link.group].id: link.group for link in rule.links}
-    replay, rows = _Replay(rule), management.log.rows()
+    keys = {traffic.routing.groups[link.group].id: link.group for link in rule.links}
+    replay, rows = _Replay(rule), traffic.log.rows()
     # The oldest request in a trimmed log may have lost rows. If it only stages weights, nothing else shows that.
-    cut_by = rows[0].by if rows and management.log.dropped_count and rows[0].by.operation == STAGE else None
+    cut_by = rows[0].by if rows and traffic.log.dropped_count and rows[0].by.operation == STAGE else None
     async for chunk in slices(rows):
         for row in chunk:
             if cut_by is not None and row.by == cut_by:

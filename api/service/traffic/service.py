@@ -227,10 +227,10 @@ class TrafficService:
 
         async def attempt() -> int:
             async with self._editing_lock(call):
-                management = self._node.registry.traffic
-                edits = bounded_edits(plan(management.routing))
+                traffic = self._node.registry.traffic
+                edits = bounded_edits(plan(traffic.routing))
                 call.describe = lambda: audit_details(edits, by)
-                expected = [self.routes_now(each) for each in services_of(edits, management)] if reads_rows else None
+                expected = [self.routes_now(each) for each in services_of(edits, traffic)] if reads_rows else None
                 return await self._apply(call, edits, by, request, expected)
 
         return await update(self._node, call, attempt)

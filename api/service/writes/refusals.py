@@ -173,9 +173,9 @@ def _coordination_error(outcome: Refused, command: Command, registry: Registry) 
         case "conflict", MovePrimary(service_id=service_id) if service_id not in registry.primaries.elections:
             return ClaimConflict(f"service_id: {shown(service_id)} has no election")
         case "conflict", MovePrimary(to=None):
-            return ClaimConflict("service_id: no other instance is available to become the primary")
+            return ClaimConflict("service_id: no other serving instance can become the primary")
         case "conflict", MovePrimary(to=to):
-            return ClaimConflict(f"to: {shown(to)} is not an available candidate")
+            return ClaimConflict(f"to: {shown(to)} is not a serving candidate")
         case _:
             return None
 

@@ -10,7 +10,7 @@ import pytest
 
 from artemis.client.discovery import balancer, candidates
 from artemis.client.discovery.balancer import STRATEGIES, Balancer, Strategy
-from artemis.client.discovery.outliers import AVOID_MAX_S, Address, FailureTracker, address_of
+from artemis.client.discovery.outliers import AVOID_S_MAX, Address, FailureTracker, address_of
 from artemis.model import Instance, key_of
 from artemis.traffic.weights import own_weight
 from tests.support.work import bytecodes
@@ -128,8 +128,8 @@ def test_each_further_failure_is_avoided_longer_up_to_a_limit() -> None:
         while picking.failures.avoids(failing, picking.now):
             picking.now += 0.5
         pauses.append(picking.now - began)
-    assert pauses == [1, 2, 4, 8, 16, AVOID_MAX_S, AVOID_MAX_S, AVOID_MAX_S]
-    picking.now += 4 * AVOID_MAX_S
+    assert pauses == [1, 2, 4, 8, 16, AVOID_S_MAX, AVOID_S_MAX, AVOID_S_MAX]
+    picking.now += 4 * AVOID_S_MAX
     picking.fail("a")
     assert not picking.failures.avoids(failing, picking.now + 1), "long ago"
 

@@ -10,7 +10,7 @@ import pytest
 from artemis.client import Instance
 from artemis.client.adapters import service_calls
 from artemis.client.adapters.service_calls import ERROR_STATUSES, ServiceCall, ServiceRouter
-from artemis.client.discovery.outliers import AVOID_MAX_S
+from artemis.client.discovery.outliers import AVOID_S_MAX
 from artemis.client.discovery.service_cache import CachedService
 from artemis.client.discovery.views import ServiceView
 from tests.support.work import bytecodes
@@ -79,7 +79,7 @@ def simulation(request, monkeypatch):
 def test_a_bad_instance_gets_few_calls_and_its_share_again_when_it_recovers(simulation, fault, strategy, callers):
     _, failed = simulation.run(lambda port: fault if port == 1 else HEALTHY, callers=callers, strategy=strategy)
     assert failed.total() < 20
-    simulation.now += AVOID_MAX_S
+    simulation.now += AVOID_S_MAX
     sent, _ = simulation.run(lambda port: HEALTHY, calls=400, callers=callers, strategy=strategy)
     assert sent[1] > 70
 

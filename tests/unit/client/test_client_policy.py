@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from artemis.client.connection.nodes import AVOID_MAX_S, NodeSelector
+from artemis.client.connection.nodes import AVOID_S_MAX, NodeSelector
 from artemis.client.connection.policy import RetryBudget, RetryPolicy
 from artemis.errors import InvalidInput
 
@@ -106,8 +106,8 @@ def test_a_node_that_keeps_failing_is_avoided_longer_up_to_a_bound() -> None:
     assert other != bad
     chooser.failed(other, 0.0)
     assert chooser.pick(0.0) == other, "its time ends first"
-    chooser.failed(other, AVOID_MAX_S)
-    assert chooser.pick(AVOID_MAX_S) == bad, "no avoidance lasts longer than its bound"
+    chooser.failed(other, AVOID_S_MAX)
+    assert chooser.pick(AVOID_S_MAX) == bad, "no avoidance lasts longer than its bound"
 
 
 @given(st.lists(st.tuples(st.booleans(), st.floats(0, 3)), max_size=60), st.integers(0, 2**32))

@@ -483,6 +483,13 @@ def test_only_the_server_imports_uvicorn() -> None:
     assert importers == {"api/server"}
 
 
+def test_constants_of_seconds_have_one_suffix() -> None:
+    """It is ``_S``, like ``_MS``, and comes before ``_MAX`` or ``_MIN``."""
+    other_suffix = re.compile(r"(?m)^\w*(?:_SECONDS|_SECS?|_M(?:AX|IN)_S)(?:_M(?:AX|IN))?\b")
+    assert not {name for path in sources(*PRODUCT) for name in other_suffix.findall(path.read_text("utf-8"))}
+    assert other_suffix.findall("A_SECONDS = 1\nB_MAX_S = 1\nC_S_MAX = 1") == ["A_SECONDS", "B_MAX_S"]
+
+
 def dense_conditionals(tree: ast.AST) -> list[int]:
     """The lines with a conditional expression that contains another one, or that a loop iterates over."""
     nested = [node for node in nodes(tree, ast.IfExp) if len(nodes(node, ast.IfExp)) > 1]

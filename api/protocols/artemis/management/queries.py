@@ -67,16 +67,16 @@ def _target(kind: TargetKind, body: JsonObject) -> Target | None:
     return Target(kind, **{attribute: text(key, part) for part, attribute in parts.items()}).canonical
 
 
-def _operations_of(kind: TargetKind, body: JsonObject, management: Traffic) -> Row | None:
+def _operations_of(kind: TargetKind, body: JsonObject, traffic: Traffic) -> Row | None:
     target = _target(kind, body)
     if target is None:
         raise Rejected(f"request.{KEYS[kind][0]} is null")
-    stored = management.operations.get(target)
+    stored = traffic.operations.get(target)
     return None if stored is None else operations_row(stored)
 
 
 def _operations(
-    kind: TargetKind, compared: Callable[[str], str], body: JsonObject, management: Traffic
+    kind: TargetKind, compared: Callable[[str], str], body: JsonObject, traffic: Traffic
 ) -> Iterable[Row | None]:
     """The operations on all targets of one kind, filtered by the key parts that the request names."""
     wanted = [(attribute, compared(text(body, part))) for part, attribute in KEYS[kind][1].items() if text(body, part)]
@@ -85,79 +85,77 @@ def _operations(
         if stored.target.kind == kind
         and all(compared(getattr(stored.target, attribute)) == value for attribute, value in wanted)
         else None
-        for stored in list(management.operations.values())
+        for stored in list(traffic.operations.values())
     )
 
 
-def _instance_down(body: JsonObject, management: Traffic) -> bool:
+def _instance_down(body: JsonObject, traffic: Traffic) -> bool:
     sent = body.child("instance")
     if sent is None:
         raise Rejected("request.instance is null")
     named = instance(sent)
-    return management.hides(named, named.key)
+    return traffic.hides(named, named.key)
 
 
-def _server_down(body: JsonObject, management: Traffic) -> bool:
+def _server_down(body: JsonObject, traffic: Traffic) -> bool:
     target = _target("server", body)
     if target is None:
         raise Rejected("request.serverKey null")
-    return bool(management.operations_on(target))
+    return bool(traffic.operations_on(target))
 
 
-def _zone_down(body: JsonObject, management: Traffic) -> bool:
+def _zone_down(body: JsonObject, traffic: Traffic) -> bool:
     target = _target("zone", body)
-    return target is not None and bool(management.operations_on(target))
+    return target is not None and bool(traffic.operations_on(target))
 
 
-def _group(body: JsonObject, management: Traffic) -> Group | None:
+def _group(body: JsonObject, traffic: Traffic) -> Group | None:
     group_id = integer(body, "groupId")
-    return next((group for group in management.routing.groups.values() if group.id == group_id), None)
+    return next((group for group in traffic.routing.groups.values() if group.id == group_id), None)
 
 
-def _group_tags(body: JsonObject, management: Traffic) -> Row | None:
-    group = _group(body, management)
+def _group_tags(body: JsonObject, traffic: Traffic) -> Row | None:
+    group = _group(body, traffic)
     return None if group is None else tags_row(group)
 
 
-def _group_operations(body: JsonObject, management: Traffic) -> Row | None:
-    group = _group(body, management)
-    return None if group is None else _with_operations(group, management)
+def _group_operations(body: JsonObject, traffic: Traffic) -> Row | None:
+    group = _group(body, traffic)
+    return None if group is None else _with_operations(group, traffic)
 
 
-def _with_operations(group: Group, management: Traffic) -> Row | None:
-    return group_operations_row(group, management.operations.get(group.key.canonical.target))
+def _with_operations(group: Group, traffic: Traffic) -> Row | None:
+    return group_operations_row(group, traffic.operations.get(group.key.canonical.target))
 
 
 def _groups(shown: Callable[[Group], Row | None]) -> Rows:
-    return lambda _, management: map(shown, list(management.routing.groups.values()))
+    return lambda _, traffic: map(shown, list(traffic.routing.groups.values()))
 
 
-def _all_group_operations(_: JsonObject, management: Traffic) -> Iterable[Row | None]:
-    return [_with_operations(group, management) for group in management.routing.groups.values()]
+def _all_group_operations(_: JsonObject, traffic: Traffic) -> Iterable[Row | None]:
+    return [_with_operations(group, traffic) for group in traffic.routing.groups.values()]
 
 
-def _members(_: JsonObject, management: Traffic) -> Iterable[Row]:
-    return merge(*map(member_rows, management.routing.groups.values()), key=itemgetter("id"))
+def _members(_: JsonObject, traffic: Traffic) -> Iterable[Row]:
+    return merge(*map(member_rows, traffic.routing.groups.values()), key=itemgetter("id"))
 
 
-def _rules(_: JsonObject, management: Traffic) -> Iterable[Row | None]:
-    return map(rule_row, list(management.routing.rules.values()))
+def _rules(_: JsonObject, traffic: Traffic) -> Iterable[Row | None]:
+    return map(rule_row, list(traffic.routing.rules.values()))
 
 
-def _links(_: JsonObject, management: Traffic) -> Iterable[Row]:
-    ids = {key: group.id for key, group in management.routing.groups.items()}
-    return merge(
-        *(link_rows(rule, ids) for rule in management.routing.rules.values()), key=itemgetter("routeRuleGroupId")
-    )
+def _links(_: JsonObject, traffic: Traffic) -> Iterable[Row]:
+    ids = {key: group.id for key, group in traffic.routing.groups.items()}
+    return merge(*(link_rows(rule, ids) for rule in traffic.routing.rules.values()), key=itemgetter("routeRuleGroupId"))
 
 
-def _logical(_: JsonObject, management: Traffic) -> Iterable[Row]:
-    return map(logical_row, list(management.routing.logical.values()))
+def _logical(_: JsonObject, traffic: Traffic) -> Iterable[Row]:
+    return map(logical_row, list(traffic.routing.logical.values()))
 
 
 def _log(name: LogKind, *filters: str) -> ListQuery:
-    def rows(_: JsonObject, management: Traffic) -> Iterable[Row | None]:
-        return (log_row(row, name) for row in management.log.rows())
+    def rows(_: JsonObject, traffic: Traffic) -> Iterable[Row | None]:
+        return (log_row(row, name) for row in traffic.log.rows())
 
     return ListQuery(f"log/{name}-logs", "logs", rows, (*filters, "operation", "operatorId"), limited_as="get-logs")
 

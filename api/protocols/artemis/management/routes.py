@@ -121,7 +121,7 @@ class ManagementRoutes:
         body = await self._read(request)
         state = await self._deps.layer.consistency.wait(options)
         catalog = self._deps.layer.catalog
-        complete_since_ms = catalog.management.log.complete_since_ms
+        complete_since_ms = catalog.traffic.log.complete_since_ms
         found = await find(body, catalog)
         headers: Headers = [(LOG_COMPLETE_SINCE, b"%d" % complete_since_ms)] if "logs" in found else []
         return read_response(state, *_pieces(found), headers=headers)
@@ -138,7 +138,7 @@ class ManagementRoutes:
             raise Rejected(NO_SERVICE_ID)
         groups = [
             shown
-            for group in catalog.management.routing.groups.of_service(canonical(service_id))
+            for group in catalog.traffic.routing.groups.of_service(canonical(service_id))
             if (shown := routed_group(group)) is not None
         ]
         view = catalog.whole_service(service_id)
@@ -154,7 +154,7 @@ class ManagementRoutes:
 
 
 async def _value(query: ValueQuery, body: JsonObject, catalog: CatalogReads) -> Row:
-    return {query.field: query.value(body, catalog.management)}
+    return {query.field: query.value(body, catalog.traffic)}
 
 
 async def _rows(query: ListQuery, body: JsonObject, catalog: CatalogReads) -> Row:
@@ -167,7 +167,7 @@ async def _encoded_rows(query: ListQuery, body: JsonObject, catalog: CatalogRead
     first, last = _range(body)
     found: list[bytes] = []
     position, slicer = 0, Slicer(MEDIUM_BATCH_SIZE)
-    for row in query.rows(body, catalog.management):
+    for row in query.rows(body, catalog.traffic):
         if row is not None and all(_compared(row[name]) == value for name, value in wanted.items()):
             if first <= position < last:
                 found.append(orjson.dumps(row, option=orjson.OPT_SORT_KEYS))

@@ -66,7 +66,7 @@ class StatusRoutes:
     async def deployment(self, request: DialectRequest) -> ApiResponse:
         """Report where this node runs."""
         await parse_scope(request, self._deps.settings)
-        location = self._deployment.place
+        location = self._deployment.location
         names = {
             "app.id": "appId",
             "app.port": "port",

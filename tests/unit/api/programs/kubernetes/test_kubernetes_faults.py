@@ -321,8 +321,8 @@ async def test_retry_after_is_obeyed(method):
 
 
 async def test_a_watch_that_ends_at_once_is_reopened_after_a_backoff(monkeypatch):
-    monkeypatch.setattr(informer, "BACKOFF_MAX_S", 5)
-    monkeypatch.setattr(informer, "WATCH_MIN_S", 60)
+    monkeypatch.setattr(informer, "BACKOFF_S_MAX", 5)
+    monkeypatch.setattr(informer, "WATCH_S_MIN", 60)
     times = []
 
     async def closing(request):

@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 from artemis.api.programs.mirror import leadership as leadership_module
-from artemis.api.programs.mirror.backoff import RETRY_AFTER_MAX_S, Backoff, retry_after_s
+from artemis.api.programs.mirror.backoff import RETRY_AFTER_S_MAX, Backoff, retry_after_s
 from artemis.api.programs.mirror.leadership import Leadership
 from artemis.api.programs.mirror.reconciler import TAKEN, Owned, Reconciler
 from artemis.api.programs.mirror.registry import Registry, Write, instance_of
@@ -235,5 +235,5 @@ def test_backoff_grows_to_its_bound_and_honours_retry_after():
 
 
 def test_retry_after_is_limited_and_a_date_counts_from_the_local_clock():
-    assert retry_after_s("3600") == RETRY_AFTER_MAX_S
+    assert retry_after_s("3600") == RETRY_AFTER_S_MAX
     assert 20 < retry_after_s(formatdate(time.time() + 50, usegmt=True)) <= 50
