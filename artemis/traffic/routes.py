@@ -2,7 +2,7 @@
 
 The registry does not choose an instance. It tells callers the rules, and their libraries choose.
 
-See section 4 of ``docs/reference/contracts/management.md``.
+See section 4 of ``tests/contract/specs/management.md``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The wire format: camelCase JSON, as in ``docs/reference/contracts/java-http.md``, sections 2-4 and 6.
+"""The wire format: camelCase JSON, as in ``tests/contract/specs/java-http.md``, sections 2-4 and 6.
 
 Decoding is as lenient as in the Java and Rust clients: it ignores unknown fields and accepts ``"8080"`` as a number.
 """

@@ -108,8 +108,6 @@ def _complete(root: Path, path: Path, text: str) -> str:
     if path.is_dir() or not path.is_relative_to(root / "docs"):
         # Only the manual has to be in the navigation. Source files would crowd it out of the search results.
         return f"---\norphan: true\nnosearch: true\n---\n{text}"
-    if path.name == "README.md":
-        return f"{text}\n" + fenced(":hidden:\n:glob:\n\n*", "{toctree}")
     if path.name in GENERATED:
         return GENERATED[path.name](MARKER.sub("", text))
     if path.name not in ("performance.md", "sizing.md"):  # their numbers are not HTTP statuses

@@ -1,7 +1,7 @@
 """The OpenAPI document for new clients. It uses version 3.0, which all code generators read.
 
 It has each operation once, in snake_case below ``/api/``. The other routes are for existing clients
-(``docs/reference/contracts``), probes and operators. WebSockets are left out, because OpenAPI cannot describe them.
+(``tests/contract/specs``), probes and operators. WebSockets are left out, because OpenAPI cannot describe them.
 
 ``/openapi.html`` shows it as a page without scripts and external files.
 """
@@ -36,7 +36,7 @@ _DESCRIPTION = (
     "they succeeded. Malformed requests get 4xx. Unknown fields are ignored. The operations tagged `coordination` "
     "differ: they report every failure as an HTTP status, and refuse unknown fields.\n\n"
     "For existing clients, nodes also serve other path prefixes, the path suffix `.json`, camelCase fields, and the "
-    "management API of the Java server. `docs/reference/contracts/` in the source describes these, and "
+    "management API of the Java server. `tests/contract/specs/` in the source describes these, and "
     "`docs/concepts.md` defines serving, available and held instances."
 )
 _TEXT: Json = {"type": "string"}

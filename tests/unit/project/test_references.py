@@ -14,7 +14,7 @@ from tests.support.paths import ROOT
 
 DOCS = ROOT / "docs"
 REFERENCE = DOCS / "reference"
-CONTRACTS = REFERENCE / "contracts"
+CONTRACTS = ROOT / "tests" / "contract" / "specs"
 HAZARDS = ROOT / "artemis" / "consensus" / "DESIGN.md"
 PROMISES = ROOT / "tests" / "simulation" / "DESIGN.md"
 SUFFIXES = {".http", ".md", ".py", ".toml", ".yml"}
@@ -136,7 +136,7 @@ def test_a_citation_of_nothing_is_seen(text: str, found: list[str]) -> None:
 @pytest.mark.parametrize(
     ("text", "found"),
     [
-        ("[a](guarantees.md#leases) [b](contracts) [c](https://example.org/x)", []),
+        ("[a](guarantees.md#leases) [b](../images) [c](https://example.org/x)", []),
         ("[a](guarantees.md#rent) [b](nowhere.md) [c](#here)", ["guarantees.md#rent", "nowhere.md", "#here"]),
     ],
 )

@@ -1,4 +1,4 @@
-"""Converts the ``.properties`` files of the Java server (``docs/reference/contracts/java-http.md``, section 9)."""
+"""Converts the ``.properties`` files of the Java server (``tests/contract/specs/java-http.md``, section 9)."""
 
 from __future__ import annotations
 

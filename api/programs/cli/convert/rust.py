@@ -1,4 +1,4 @@
-"""Converts the TOML file of the Rust server (``docs/reference/contracts/rust-http.md``, section 3.2)."""
+"""Converts the TOML file of the Rust server (``tests/contract/specs/rust-http.md``, section 3.2)."""
 
 from __future__ import annotations
 
