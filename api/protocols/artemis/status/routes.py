@@ -36,10 +36,11 @@ class StatusRoutes:
     def __init__(self, deps: Dependencies, deployment: Deployment, sockets: OpenSockets) -> None:
         self._deps = deps
         self._deployment = deployment
+        self._sockets = sockets
         self._bytes_max = deps.settings.body_bytes_max
         # One listing at a time: 100,000 leases take some 20 MB.
         self._listing = asyncio.Lock()
-        self._count_all = deps.processes.in_all("open sockets", lambda: sockets.open)
+        self._count_all = deps.processes.in_all("open sockets", self._count_sockets)
 
     async def node(self, request: DialectRequest) -> ApiResponse:
         """Report the health of this node."""
@@ -77,6 +78,9 @@ class StatusRoutes:
         properties = {name: str(location[own]) for name, own in names.items() if location[own] is not None}
         fields = {**location, "properties": DataMap(properties), "sources": DataMap(SOURCES)}
         return respond(self._deps.node, request, dict(sorted(fields.items())), "stale")
+
+    def _count_sockets(self) -> dict[str, int]:
+        return self._sockets.open
 
     async def connections(self, _request: DialectRequest) -> ApiResponse:
         """Count the open WebSockets of Java clients. As on the Java server, the counts are strings, and the response

@@ -5,6 +5,9 @@ import socket
 
 import pytest
 
+from artemis.api.config.settings import HttpSettings
+from artemis.api.load.processes import Processes
+from artemis.api.node.app import create_app
 from artemis.api.node.workers import channel as channel_module
 from artemis.api.node.workers.channel import Channel, Procedure, decoder
 from artemis.api.node.workers.messages import Position, Tick
@@ -139,3 +142,22 @@ def test_usage_is_summed_over_processes_and_released_with_one():
     assert consensus.usage("sockets").total() == 0
     consensus.clear(2)
     assert (first.total(), first.of(b"a")) == (2, 2)
+
+
+def test_every_function_that_the_application_shares_can_be_called_from_another_process():
+    """Without workers, nothing reads the annotations of these functions."""
+    procedures = {}
+
+    class Recording(Processes):
+        def in_consensus(self, name, function, *args, **options):
+            procedures[name] = Procedure(function)
+            return super().in_consensus(name, function, *args, **options)
+
+        def in_all(self, name, function):
+            procedures[name] = Procedure(function)
+            return super().in_all(name, function)
+
+    create_app(LoopbackCluster()["n1"], HttpSettings(consul=True), now_ms=lambda: 0, processes=Recording())
+    assert {"open sockets", "history"} <= procedures.keys()
+    for procedure in procedures.values():
+        decoder(procedure.result_type)
