@@ -17,10 +17,9 @@ _PUBLIC_PARAMETERS: Final = ("kty", "crv", "n", "e", "x", "y")
 _SECRET_PARAMETERS: Final = ("d", "k")
 
 
-def parse_jwks(document: object) -> tuple[SigningKey, ...]:
-    """The usable keys of a set, in a fixed order. Raises ``ValueError``, whose message quotes no key.
+def public_entries(document: object) -> list[dict[str, object]]:
+    """The keys of a set, unparsed, which needs no library for cryptography. Raises ``ValueError``, which quotes no key.
 
-    As the RFC requires, other public keys are skipped: providers publish their encryption keys in the same set.
     A private or symmetric key makes the whole set invalid.
     """
     entries = document.get("keys") if isinstance(document, dict) else None
@@ -28,11 +27,19 @@ def parse_jwks(document: object) -> tuple[SigningKey, ...]:
         raise ValueError('is not a JSON Web Key Set, which has the form {"keys": [{"kty": …}]}')
     if len(entries) > KEYS_MAX:
         raise ValueError(f"has {len(entries)} keys, and the limit is {KEYS_MAX}")
+    if any(name in entry for entry in entries for name in _SECRET_PARAMETERS):
+        raise ValueError("contains a private or symmetric key; only public keys are accepted")
+    return entries
+
+
+def parse_jwks(document: object) -> tuple[SigningKey, ...]:
+    """The usable keys of a set, in a fixed order. Raises ``ValueError``, whose message quotes no key.
+
+    As the RFC requires, other public keys are skipped: providers publish their encryption keys in the same set.
+    """
     keys = set()
     reason = "it is empty"
-    for number, entry in enumerate(entries, 1):
-        if any(name in entry for name in _SECRET_PARAMETERS):
-            raise ValueError("contains a private or symmetric key; only public keys are accepted")
+    for number, entry in enumerate(public_entries(document), 1):
         try:
             keys.add(_parse_key(entry))
         except ValueError as exc:
@@ -42,16 +49,8 @@ def parse_jwks(document: object) -> tuple[SigningKey, ...]:
     return tuple(sorted(keys))
 
 
-def parse_jwks_text(text: str) -> tuple[SigningKey, ...]:
-    """``parse_jwks`` for a set as JSON."""
-    try:
-        return parse_jwks(orjson.loads(text))
-    except orjson.JSONDecodeError:
-        raise ValueError("is not JSON") from None
-
-
 def jwks_text(keys: Iterable[SigningKey]) -> str:
-    """The inverse of ``parse_jwks_text``."""
+    """A set as JSON, from which ``parse_jwks`` gets these keys."""
     entries = []
     for key in keys:
         # A key allows either the one algorithm that its JWK has named, or all those of its type.

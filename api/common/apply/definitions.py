@@ -8,18 +8,19 @@ from __future__ import annotations
 
 import base64
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import datetime
-from typing import Annotated, Literal, NamedTuple
+from typing import Annotated, Literal, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
+import orjson
 from msgspec import Meta, Struct
 from msgspec.structs import asdict, replace
 
 from artemis.access import issuers as auth_issuers
 from artemis.access.tokens import ExtendedToken
-from artemis.api.common.access.jwks import parse_jwks_text
+from artemis.api.common.access.jwks import parse_jwks, public_entries
 from artemis.api.common.access.jwt_format import JWT_BYTES_MAX, URL_CHARACTERS_MAX, is_jwt
 from artemis.api.common.access.prefixes import parse_prefix
 from artemis.api.common.access.validation import CA_CHARACTERS_MAX, CLAIMS_MAX, require_no_credentials, validate_token
@@ -37,6 +38,8 @@ from artemis.model import Instance, canonical
 from artemis.regions.commands import POLICY_REGIONS_MAX
 from artemis.teams import model as teams
 from artemis.traffic.weights import CANARY, WEIGHT_MAX
+
+T = TypeVar("T")
 
 OBJECTS_MAX = 5_000
 """Most objects in one set, which is a named group of files that are applied together."""
@@ -312,27 +315,37 @@ class Issuer(_Definition, frozen=True, kw_only=True):
 
     def to_issuer(self) -> auth_issuers.Issuer:
         """The issuer to store, without fetched keys or an unresolved bearer. Raises ``InvalidInput``."""
-        _require_name(self.name)
-        require_no_credentials(self.url)
-        source: auth_issuers.KeySource | None = None
-        keys: tuple[auth_issuers.SigningKey, ...] = ()
-        if self.jwks is None:
-            bearer = _parse_secret("bearer", self.bearer, range(1, JWT_BYTES_MAX + 1))
-            source = auth_issuers.KeySource(self.jwks_url, self.ca, bearer)
-        elif (self.jwks_url, self.ca, self.bearer) != (None, None, None):
-            raise InvalidInput("jwks", "cannot be combined with jwks_url, ca or bearer")
-        else:
-            try:
-                keys = parse_jwks_text(self.jwks)
-            except ValueError as exc:
-                raise InvalidInput("jwks", str(exc)) from None
+        source = self._validated_source()
+        keys = () if self.jwks is None else _parse_jwks(self.jwks, parse_jwks)
         return auth_issuers.Issuer(self.name, self.url, tuple(self.audiences), self.name_claim, source, keys)
 
+    def _validated_source(self) -> auth_issuers.KeySource | None:
+        _require_name(self.name)
+        require_no_credentials(self.url)
+        if self.jwks is None:
+            bearer = _parse_secret("bearer", self.bearer, range(1, JWT_BYTES_MAX + 1))
+            return auth_issuers.KeySource(self.jwks_url, self.ca, bearer)
+        if (self.jwks_url, self.ca, self.bearer) != (None, None, None):
+            raise InvalidInput("jwks", "cannot be combined with jwks_url, ca or bearer")
+        return None
+
     def errors(self) -> Iterator[InvalidInput]:
+        # Only the node loads the keys, in ``to_issuer``, because the extra ``cli`` has no library for that.
         try:
-            self.to_issuer()
+            self._validated_source()
+            if self.jwks is not None:
+                _parse_jwks(self.jwks, public_entries)
         except InvalidInput as exc:
             yield exc
+
+
+def _parse_jwks(text: str, parse: Callable[[object], T]) -> T:
+    try:
+        return parse(orjson.loads(text))
+    except orjson.JSONDecodeError:
+        raise InvalidInput("jwks", "is not JSON") from None
+    except ValueError as exc:
+        raise InvalidInput("jwks", str(exc)) from None
 
 
 class Token(_Definition, frozen=True, kw_only=True):

@@ -70,6 +70,18 @@ def test_the_commands_import_with_the_extra_cli():
     assert import_with_only("cli", *(f"artemis.{module}" for module in sorted(modules))).stderr == ""
 
 
+def test_the_extra_cli_validates_an_issuer_with_fixed_keys_and_keeps_a_private_one_from_being_sent():
+    code = """
+import json
+from artemis.api.common.apply.definitions import Issuer
+for key in ({"kty": "OKP", "crv": "Ed25519", "x": "AA"}, {"kty": "oct", "k": "AA"}):
+    issuer = Issuer(name="corp", url="urn:corp", audiences=["a"], jwks=json.dumps({"keys": [key]}))
+    print([error.rule.split(";")[0] for error in issuer.errors()])
+"""
+    done = run_with_only("cli", code)
+    assert (done.stdout.splitlines(), done.stderr) == (["[]", "['contains a private or symmetric key']"], "")
+
+
 @pytest.mark.slow
 def test_the_sync_imports_with_the_extra_kubernetes():
     assert import_with_only("kubernetes", "artemis.api.programs.kubernetes.cli").stderr == ""

@@ -225,6 +225,12 @@ def test_an_issuer_is_fetched_when_it_changes_and_its_bearer_goes_nowhere_else(s
         assert "1 updated" in site.run("apply -f access --force")
 
 
+def test_the_node_refuses_a_fixed_key_that_cannot_be_loaded(site):
+    site.define(issuers=[CORP | {"jwks": json.dumps({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": "AA"}]})}])
+    assert "jwks: has no usable signing key: key 1 has invalid parameters" in site.refused("apply -f access")
+    assert not site.node.registry.issuers.by_name
+
+
 def test_a_prune_revokes_a_rotated_token_and_spares_the_one_in_use(site):
     boss = {"name": "boss", "right": "admin", "issuer": "corp", "claims": {"sub": "ann"}}
     site.post("tokens/create", id="foreign", right="read")
