@@ -1,4 +1,4 @@
-"""The allow-list of intended differences from Eureka and Consul, and its tables in docs/reference/."""
+"""The allow-list of intended differences from Eureka and Consul, and its tables in the manual."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ class Difference(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     theirs: str
     ours: str
     reason: str
+    minor: bool = False
+    """Whether the table in the manual leaves it out."""
 
 
 def load() -> dict[str, dict[str, Difference]]:
@@ -25,9 +27,12 @@ def load() -> dict[str, dict[str, Difference]]:
 
 
 def render(peer: str) -> str:
-    """The differences from one peer as a Markdown table."""
+    """The differences from one peer as a Markdown table, without the minor ones."""
     lines = [f"| | {peer.title()} | Artemis | why |", "|---|---|---|---|"]
     for difference in load()[peer].values():
-        cells = [" ".join(cell.split()).replace("|", "\\|") for cell in msgspec.structs.astuple(difference)]
+        if difference.minor:
+            continue
+        texts = difference.subject, difference.theirs, difference.ours, difference.reason
+        cells = [" ".join(text.split()).replace("|", "\\|") for text in texts]
         lines.append(f"| {' | '.join(cells)} |")
     return "\n".join(lines) + "\n"

@@ -52,8 +52,8 @@ def updated(page: str) -> str:
 
 
 def page_of(peer: str) -> Path:
-    """The reference page that lists the differences from ``peer``."""
-    return PAGE.with_name(f"{peer}.md")
+    """The page that lists the differences from ``peer``."""
+    return PAGE.parent.with_name(f"{peer}.md")
 
 
 def with_differences(peer: str, page: str) -> str:

@@ -21,9 +21,9 @@ LABELS = {
     "consul-watch": "only the watch of the catalog",
     "consul-defaults": "the defaults, with Actuator",
     "consul-lean": "the same, [without the watch and Actuator's reads](#making-spring-cheaper)",
-    "consul-recipe": "[the recipe](integrations.md#spring-cloud-consul), with Actuator, calling two services",
+    "consul-recipe": "[the recipe](consul.md#spring-cloud-consul), with Actuator, calling two services",
     "eureka-defaults": "the defaults",
-    "eureka-recipe": "[the recipe](integrations.md#eureka)",
+    "eureka-recipe": "[the recipe](eureka.md#spring-cloud-netflix)",
 }
 MISSED_SHARE_MAX = 0.03
 USABLE_PERCENT = 3 * 100 * 2 / 3

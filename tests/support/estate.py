@@ -118,7 +118,7 @@ class Estate:
 
     def run_nomad(self, address, consul, token, *, is_server):
         """Run a Nomad client, which finds its server through Consul's API."""
-        (recipe,) = blocks("integrations.md", "Nomad", "hcl")
+        (recipe,) = blocks("consul.md", "Nomad", "hcl")
         directory = self.network.directory / f"nomad-{address}"
         settings = {
             "name": f"nomad-{address}",

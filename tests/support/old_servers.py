@@ -30,7 +30,7 @@ session_prefix "" { policy = "read" }
 acl = "read"
 query_prefix "" { policy = "read" }
 """
-"""The permissions that ``docs/reference/bridge.md`` names."""
+"""The permissions that ``docs/migration.md`` names."""
 
 
 class OldRegistry:

@@ -1,4 +1,4 @@
-"""Real programs that read the registry, started with the configuration that ``docs/integrations.md`` shows.
+"""Real programs that read the registry, started with the configuration that the manual shows.
 
 What a page leaves to its reader is added here: where a program listens, and that it stays in the foreground.
 """
@@ -18,6 +18,10 @@ from jepsen_lite.reaper import Reaper
 from tests.support.environment import require
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "integrations.md"
+CONSUL_PAGE = PAGE.with_name("consul.md")
+EUREKA_PAGE = PAGE.with_name("eureka.md")
+SPRING_RECIPES = {"Consul": ("Spring Cloud Consul", CONSUL_PAGE), "Eureka": ("Spring Cloud Netflix", EUREKA_PAGE)}
+"""The section and the page of each registry's recipe for Spring."""
 SETTLE_S = 30.0
 
 
@@ -90,7 +94,7 @@ def traefik(at: Place) -> list[str]:
 
 
 def traefik_as_consul(at: Place) -> list[str]:
-    return _traefik(at, at.snippets("Consul")[0])
+    return _traefik(at, at.snippets("Traefik", CONSUL_PAGE)[0])
 
 
 LISTENER = """

@@ -2,6 +2,9 @@
 
 Their writes are unconditional, and the last one wins. Copies are marked in the metadata, and again in the fragment of
 ``healthCheckUrl``, which no HTTP client sends.
+
+These servers ignore the status of an instance, so it is copied only while it serves and its traffic share is not 0. A
+Java server's pull-out also hides the instance's copy in Artemis, and a Rust server's does not.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ Workers take keys from a queue, and decide what a key needs only then. So a slow
 and no write is based on an outdated plan.
 
 An *original* is an application's own registration. A *copy* is a registration that the bridge has written.
+
+Instances that a failover adds are copied too, but imports such as ``orders@eu`` are not. The copy of a primary gets its
+tag and fencing token. If the primary is itself a copy, its original gets neither.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Views: the registry in the formats of other systems, such as Prometheus, encoded as one line per instance."""
+"""Views: the registry in the formats of other systems, such as Prometheus, encoded as one line per instance.
+
+With more than 5,000 instances, a stale list of all services is cached for up to ten times its build time. If a view
+skips all instances of a group, that group's traffic share is divided among the other groups, except those at 0. Filters
+select instances without changing their weights.
+"""
 
 from __future__ import annotations
 

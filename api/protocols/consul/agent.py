@@ -1,4 +1,7 @@
-"""The reads of Consul's agent API. They show what the calling host has registered."""
+"""The reads of Consul's agent API. They show what the calling host has registered.
+
+``agent/self`` describes the calling host if it is declared or has a registration, and otherwise the responding member.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""``/v1/session``: Consul's session API."""
+"""``/v1/session``: Consul's session API.
+
+A native session appears here with half its TTL, no node, and the behavior ``delete``.
+"""
 
 from __future__ import annotations
 

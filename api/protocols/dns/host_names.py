@@ -3,6 +3,11 @@
 Forwarders and proxies do not follow a CNAME or an SRV target that leaves the zone. A host name within the zone is
 followed here and never given to the system's resolver, which might ask this server. So is an *alias*: a name
 within the zone at which the system's resolver arrives through a search domain or a CNAME.
+
+``SRV`` has a record for each IPv4 address of a name, or for each IPv6 address if it has none, and the instance's weight
+is divided among them. Loopback addresses for the member's own name are served only if ``dns_listen`` is on loopback.
+The responding member also resolves the names of imported instances, so such a name within the zone must include its
+region.
 """
 
 from __future__ import annotations

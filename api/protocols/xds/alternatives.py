@@ -2,6 +2,9 @@
 
 Raft cannot tell: its connections are equally silent whether this node is partitioned or the other members are down. So
 the node requests their ``/readyz``, at the addresses that clients use.
+
+If no other member is ready, the clients stay. If one is, the node closes its ports for 2 s every 30 s, so that they
+move. If some do not respond, it disconnects its clients every 30 s, and delays new connections for up to 2.5 s.
 """
 
 from __future__ import annotations

@@ -2,6 +2,14 @@
 
 A host is identified by its IP address, and ids are unique per host. ``ID@HOST`` names an id of another host. Here a
 *node* is a Consul node, and a *pull-out* is a drain that hides an instance from lookups.
+
+A registration that changes nothing is a renewal: it restarts the TTLs and ``DeregisterCriticalServiceAfter``, keeps the
+status of the checks, and wakes no watcher.
+
+An id that only a trusted proxy has registered as its own, before it named its hosts, is reached by any host's TTL
+report, deregistration or maintenance call. That excludes a host that once had the id itself, so that a repeated
+deregistration cannot remove another replica. Once the index forgets the departure of an id that is still in use, other
+hosts need ``ID@HOST`` for it.
 """
 
 from __future__ import annotations

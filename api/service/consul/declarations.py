@@ -1,4 +1,10 @@
-"""Lets an operator declare that a Consul node is the host with its address, so that the host keeps its name."""
+"""Lets an operator declare that a Consul node is the host with its address, so that the host keeps its name.
+
+A service whose id or check id is taken on the declared node stays on its former node, with a warning. If a node is
+declared again with another address, its services get that address and its checks stay, while the former address keeps
+its maintenance mode. A catalog write keeps the declared metadata, and cannot change the address. A member that
+advertises a host name is not recognized by its address.
+"""
 
 from __future__ import annotations
 

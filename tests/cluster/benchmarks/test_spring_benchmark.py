@@ -30,7 +30,7 @@ SETTINGS = {
         "management.health.consul.enabled": "false",
         "spring.cloud.discovery.client.health-indicator.enabled": "false",
     },
-    # As in docs/integrations.md
+    # As in docs/consul.md and docs/eureka.md
     "recipe": {
         DISCOVERY + "query-passing": "true",
         DISCOVERY + "heartbeat.enabled": "true",

@@ -178,7 +178,7 @@ def test_two_spring_replicas_are_checked_and_survive_a_pause_and_a_rolling_redep
     """One replica has Spring's default, an HTTP check every 10 s. The other reports to a TTL check instead."""
     node = enforcing
     defaults = {
-        "spring.cloud.consul.discovery.acl-token": create_token(node, recipe_tokens.recipe("integrations.md", "shop")),
+        "spring.cloud.consul.discovery.acl-token": create_token(node, recipe_tokens.recipe("consul.md", "shop")),
         "spring.application.name": "shop",
         "spring.cloud.consul.host": HOST,
         "spring.cloud.consul.port": node.base_url.port,

@@ -359,7 +359,7 @@ def test_spring_cloud_consul_config_refreshes(enforcing, tmp_path):
     """Spring watches four prefixes in turn, each for 55 s. A change shows sooner only if missing prefixes wake too."""
     server = enforcing
     put(server, "config/application/greeting", "shared")
-    token = create_token(server, recipe_tokens.recipe("integrations.md", "shop"))
+    token = create_token(server, recipe_tokens.recipe("consul.md", "shop"))
     properties = {
         "spring.application.name": "shop",
         "spring.profiles.active": "live",

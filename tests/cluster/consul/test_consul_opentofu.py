@@ -21,7 +21,7 @@ from tests.support.processes import signal_group_unless_gone
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.needs("tofu")]
 
-CONFIGURATION, COMMANDS = programs.snippets("OpenTofu", programs.PAGE.with_name("consul.md"))
+CONFIGURATION, COMMANDS = programs.snippets("OpenTofu", programs.CONSUL_PAGE)
 # Later commands run in other shells, and must use the recipe's token too.
 RECIPE = COMMANDS.replace("\ntofu init", '\necho "export CONSUL_HTTP_TOKEN=$CONSUL_HTTP_TOKEN" >token\ntofu init')
 SERVICE, KEY, STATE = "billing-db", "config/billing/pool-size", "tofu/billing"

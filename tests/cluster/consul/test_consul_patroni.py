@@ -31,7 +31,7 @@ WRITER = Path(postgres.__file__).with_name("patroni_writer.py")
 AS_A_MACHINE = ("unshare", "--user", "--map-user=1", "--map-group=1", "--ipc", "--pid", "--kill-child", "--mount-proc")
 """Killing this command kills all that it has started. PostgreSQL refuses to run with the user id 0."""
 
-HAPROXY = programs.snippets("Patroni", programs.PAGE.with_name("consul.md"))[0].partition("    server n1")[0]
+HAPROXY = programs.snippets("Patroni", programs.CONSUL_PAGE)[0].partition("    server n1")[0]
 """The configuration in the manual, without its servers."""
 
 

@@ -75,11 +75,11 @@ def flattened(settings, prefix=""):
 
 
 def application_token(estate, name):
-    return estate.create_token(recipe_tokens.recipe("integrations.md", "shop").replace("shop", name))
+    return estate.create_token(recipe_tokens.recipe("consul.md", "shop").replace("shop", name))
 
 
 def run_micronaut(estate, consul, name, *overrides):
-    (recipe,) = blocks("integrations.md", "Micronaut", "properties")
+    (recipe,) = blocks("consul.md", "Micronaut", "properties")
     settings = dict(line.split("=") for line in (*recipe.replace("127.0.0.1:8081", consul).split(), *overrides))
     settings |= {"micronaut.application.name": name, "micronaut.server.port": 8000}
     settings["consul.client.asl-token"] = application_token(estate, name)
@@ -88,7 +88,7 @@ def run_micronaut(estate, consul, name, *overrides):
 
 
 def run_spring(estate, consul):
-    (recipe,) = blocks("integrations.md", "Spring Cloud Consul", "yaml")
+    (recipe,) = blocks("consul.md", "Spring Cloud Consul", "yaml")
     host, _, port = consul.partition(":")
     settings = dict(flattened(yaml.safe_load(recipe)))
     settings |= {"spring.cloud.consul.host": host, "spring.cloud.consul.port": port}
@@ -110,7 +110,7 @@ def test_nomad_deploys_a_job_from_two_hosts_and_applications_outlast_two_minutes
             consul = f"{estate.proxy}:8080"
         first, second = network.new_address(), network.new_address()
         estate.as_admin(f"artemis host declare db-host-1 --address {first} --meta rack=r7")
-        token = estate.create_token(recipe_tokens.recipe("integrations.md", "nomad"))
+        token = estate.create_token(recipe_tokens.recipe("consul.md", "nomad"))
 
         estate.run_nomad(first, consul, token, is_server=True)
         until_passing(estate, "nomad", 3)  # its HTTP, RPC and gossip ports

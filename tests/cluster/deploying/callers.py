@@ -25,7 +25,6 @@ from tests.cluster.xds.scenario import ENVOY_LISTENER
 from tests.support import programs
 from tests.support.java_sdk import Sdk
 
-REFERENCE = programs.PAGE.with_name("reference")
 REQUEST_S = 30
 
 
@@ -62,7 +61,7 @@ def proxies(scenario):
 
 def xds_clients(scenario):
     envoy = scenario.place()
-    (recipe,) = envoy.snippets("Envoy", REFERENCE / "xds.md")
+    (recipe,) = envoy.snippets("Envoy with xDS")
     listener = "static_resources:" + ENVOY_LISTENER.replace("PORT", str(envoy.port))
     config = substitute(recipe, {"xds.example": HOST, "8502": scenario.xds_port, "static_resources:\n": listener})
     flags = ["--concurrency", "1", "--disable-hot-restart", "--log-level", "warn"]
@@ -88,7 +87,7 @@ class Applications:
         self._consul = scenario.start_spring("shop", "Consul")
         self._http = stack.enter_context(httpx.Client(transport=ServiceTransport(scenario.client), timeout=REQUEST_S))
 
-        (recipe,) = scenario.place().snippets("Java clients", REFERENCE / "java-and-rust.md")
+        (recipe,) = scenario.place().snippets("Java clients", programs.PAGE.with_name("migration.md"))
         settings = dict(line.removeprefix("artemis.client.NAME.").split("=") for line in recipe.splitlines())
         self._sdk = Sdk(scenario.directory / "sdk.log")
         self._sdk_lock = threading.Lock()  # its driver takes one call at a time

@@ -153,7 +153,8 @@ def test_prometheus_discovers_instances_of_any_protocol(node, tmp_path):
     other = {"service_id": "metrics", "instance_id": "m2", "region_id": "", "zone_id": "", "lease_ttl_ms": 600_000}
     other |= {"ip": HOST, "port": second, "metadata": {"team": "b"}}
     node.post("/api/registry/register", json={"instances": [other]}).raise_for_status()
-    snippet = programs.snippets("Eureka")[1].replace("http://127.0.0.1:8081/eureka", eureka_url(node))
+    (recipe,) = programs.snippets("Other clients", programs.EUREKA_PAGE)
+    snippet = recipe.replace("http://127.0.0.1:8081/eureka", eureka_url(node))
     only_these = "    relabel_configs: [{source_labels: [__meta_eureka_app_name], regex: METRICS, action: keep}]\n"
     config = tmp_path / "prometheus.yml"
     config.write_text(f"{snippet}        refresh_interval: 1s\n{only_these}")

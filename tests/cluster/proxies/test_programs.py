@@ -1,4 +1,4 @@
-"""Real programs follow the registry side by side, with the configuration that ``docs/integrations.md`` shows."""
+"""Real programs follow the registry side by side, with the configuration that the manual shows."""
 
 from __future__ import annotations
 

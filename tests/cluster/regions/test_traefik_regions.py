@@ -10,7 +10,7 @@ from jepsen_lite.regions import link
 from jepsen_lite.waiting import eventually
 from tests.cluster.calls import checked
 from tests.support.backends import METADATA, backend, through
-from tests.support.programs import Place, _traefik, require_programs, running
+from tests.support.programs import CONSUL_PAGE, Place, _traefik, require_programs, running
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -39,7 +39,8 @@ def test_traefik_follows_a_replacement_through_failover_and_in_a_datacenter(tmp_
         for name, endpoint in (("failover", ""), ("datacenter", "      datacenter: eu\n")):
             place = Place(us, 0, tmp_path / name, *free_ports(1))
             place.directory.mkdir()
-            config = place.snippets("Consul")[0].replace("    endpoint:\n", f"    endpoint:\n{endpoint}")
+            (recipe,) = place.snippets("Traefik", CONSUL_PAGE)
+            config = recipe.replace("    endpoint:\n", f"    endpoint:\n{endpoint}")
             stack.enter_context(running(place.directory, *_traefik(place, config)))
             proxies.append(through(place.port))
 

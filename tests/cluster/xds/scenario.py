@@ -28,7 +28,6 @@ from tests.support.grpc_callers import LANGUAGES
 
 HOSTS = {"n1": "127.0.0.11", "n2": "127.0.0.12", "n3": "127.0.0.13"}
 """Where the members serve xDS. They share a port, as they must behind one DNS name."""
-REFERENCE = programs.PAGE.parent / "reference" / "xds.md"
 TOLERANCE = 0.06
 """gRPC chooses among weights at random. A sample that misses by more is taken again."""
 ENVOY_LISTENER = """
@@ -177,7 +176,7 @@ class Scenario:
     def start_envoy(self, cluster, dns_port, edit=lambda config: config):
         """Envoy with the configuration of the manual, and a caller in front of it."""
         port, self._admin_port = free_ports(2)
-        (config,) = programs.snippets("Envoy", REFERENCE)
+        (config,) = programs.snippets("Envoy with xDS")
         config = config.replace("8502", str(cluster.xds_port))
         config = config.replace("static_resources:\n", "static_resources:" + ENVOY_LISTENER.replace("PORT", str(port)))
         config = config.replace("STRICT_DNS\n", "STRICT_DNS" + ENVOY_RESOLVER.replace("PORT", str(dns_port)))

@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from jepsen_lite.waiting import until
-from tests.cluster.xds.scenario import HOSTS, REFERENCE, metric, start_cluster
+from tests.cluster.xds.scenario import HOSTS, metric, start_cluster
 from tests.support import programs
 from tests.support.grpc_callers import LANGUAGES
 
@@ -73,7 +73,7 @@ def test_calls_have_the_same_outcomes_as_on_a_direct_channel(scenario, monkeypat
 @pytest.mark.repetition
 def test_unchanged_instances_keep_their_connections_and_groups_their_shares(scenario, monkeypatch):
     start_cluster(scenario, monkeypatch, size=1, arguments=["--readers=1"])
-    scenario.preload_in_node(*programs.snippets("Connections", REFERENCE))
+    scenario.preload_in_node(*programs.snippets("gRPC for Node"))
     scenario.deploy("a", "--group stable")
     scenario.deploy("next", "--group next")
     scenario.start_grpc_callers(scenario.artemis("xds-bootstrap --id billing"))

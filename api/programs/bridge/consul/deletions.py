@@ -7,6 +7,10 @@ hidden. Two things prove a deletion:
 - Consul has a tombstone, which it keeps for about 15 minutes. Tombstones show only in the index of a listing, which is
   the highest index of the keys and tombstones below its prefix. If there are none, the listing has the index of the
   last write of any key. A tombstone belongs to a path itself if no extension of that path lists with the same index.
+
+A deletion that the bridge did not watch can be misjudged. If it is Consul's last change, the copy may stay until any
+key changes again. A newer key with the deleted key as its prefix, such as ``db_url`` for ``db``, hides the tombstone,
+and so does a directory that was deleted recursively and filled again. The key then counts as lost.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Translates the services of Consul's catalog into instances of Artemis, and gives them their ids there."""
+"""Translates the services of Consul's catalog into instances of Artemis, and gives them their ids there.
+
+If several nodes use one service id, all but one of the instances get the id ``ID@ADDRESS``.
+"""
 
 from __future__ import annotations
 
