@@ -10,7 +10,7 @@ from artemis.api.programs.cli.apply.schema import json_schema
 
 ROOT = Path(__file__).parent.parent
 SCHEMA = ROOT / "configs" / "apply.schema.json"
-PAGE = ROOT / "docs" / "reference" / "apply.md"
+PAGE = ROOT / "docs" / "apply.md"
 BEGIN = "<!-- fields: made from api/common/apply/definitions.py by `make fix` -->\n"
 END = "<!-- end of fields -->\n"
 

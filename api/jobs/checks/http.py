@@ -2,6 +2,9 @@
 
 Only the status code matters, so no HTTP parser is used. Parsers reject ambiguous headers to protect proxies and reused
 connections, but a probe neither forwards the response nor reuses its connection.
+
+A user and password in the URL are sent as basic authentication. If a local host name in the URL stands for the
+instance's host, only the connection goes there: the ``Host`` header and the TLS server name stay as written.
 """
 
 from __future__ import annotations

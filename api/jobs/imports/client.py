@@ -5,6 +5,9 @@ The exporter is a separate system, so every response is bounded in time and size
 The client uses an httpx transport directly. That leaves out redirects, cookies, proxies from the environment and
 decompression, none of which a link between regions may use. httpx is imported lazily, because it takes megabytes of
 memory and most clusters import nothing.
+
+A page may have 1,000 changes and 2 MiB, and take 15 s. A whole export may have 512 MiB in lines of 2 MiB, and take 10
+minutes. An exporting node sends one whole export for each token at a time, and two in all.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Compares tokens and issuers with their definitions, by the rules of ``artemis token`` and ``artemis issuer``.
 
 The definitions that this module makes of stored objects never contain a secret or its hash.
+
+These changes require ``--force``: a token loses a claim, or changes between secret, certificate and JWT; a new prefix,
+id or claim has a literal ``,`` or ``*``; the variable differs from a secret that a command has set; an issuer gets
+another ``url`` or ``name_claim``, loses an audience, or would inherit the tokens of a removed issuer.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Reduces two long texts to the lines in which they differ. Unlike ``difflib``, it takes linear time."""
+"""Reduces two long texts to the lines in which they differ. Unlike ``difflib``, it takes linear time.
+
+For a value of more than 2,000 characters, the diff of an apply has only the first 15 lines that differ.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Discovery filters: user-supplied functions that hide instances from lookups (``reference/traffic.md``).
+"""Discovery filters: user-supplied functions that hide instances from lookups (``docs/traffic.md``).
 
 An installed package declares them in the entry point group ``artemis.discovery_filters``. Each gets a service id and
 the service's instances, which it cannot modify, and returns those to show. It runs in a thread after the service has

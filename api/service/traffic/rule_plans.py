@@ -3,6 +3,9 @@
 Operators name groups, but a rule has a separate weight for each zone of a group. The weight of a name is therefore
 divided among its zones by their numbers of instances, so that "10%" holds for the whole service. In the canary rule
 only the sum over the zones counts (``artemis.traffic.weights``).
+
+When a group with all requests is lowered or rolled back, they return to the release that last had them and still runs.
+Only if there is none do they go to groups that have never had a share. A rolled-back group gets none.
 """
 
 from __future__ import annotations

@@ -398,7 +398,7 @@ def proxied(cluster: Cluster, tmp_path: Path) -> Iterator[str]:
     """The URL of node n1 below a path prefix of nginx, which is configured as the manual says."""
     require("nginx")
     (port,) = free_ports(1)
-    manual = (ROOT / "docs" / "reference" / "console.md").read_text("utf-8")
+    manual = (ROOT / "docs" / "console.md").read_text("utf-8")
     (location,) = re.findall(r"^```nginx\n(.*?)^```$", manual, re.MULTILINE | re.DOTALL)
     location = location.replace("http://10.0.0.1:8080", cluster.addresses["n1"].url.rstrip("/"))
     command = programs.nginx_command(tmp_path, f"server {{ listen {HOST}:{port}; {location} }}")

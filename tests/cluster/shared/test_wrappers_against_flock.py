@@ -1,7 +1,7 @@
 """A program sees no difference between util-linux's ``flock``, ``artemis lock`` and ``artemis run``.
 
 Each case runs under all of them, with the same expectation. The intended differences are in
-``docs/reference/coordination.md``.
+``docs/coordination.md`` and in the docstring of ``wrapper/job_control.py``.
 """
 
 import os

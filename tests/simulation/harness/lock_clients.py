@@ -1,4 +1,4 @@
-"""Simulated clients of locks. They follow the rules in ``reference/coordination.md``, as carelessly as allowed.
+"""Simulated clients of locks. They follow the rules in ``docs/coordination.md``, as carelessly as allowed.
 
 A client is a generator that yields seconds to sleep or a command to send, and is resumed with the response.
 """

@@ -1,4 +1,9 @@
-"""Reads and writes TOML, YAML and JSON."""
+"""Reads and writes TOML, YAML and JSON.
+
+In YAML, the field decides the type of an unquoted value, so ``no`` and ``010`` stay text in a text field. A number must
+be decimal without a leading zero, and a boolean ``true`` or ``false``. Anchors, ``<<`` and several documents in one
+file work; tags such as ``!!binary`` do not.
+"""
 
 from __future__ import annotations
 

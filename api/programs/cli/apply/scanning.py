@@ -2,6 +2,8 @@
 
 Files are read one after another, so an object that moves between two of them meanwhile may be missed in both, and would
 be pruned. A scan therefore counts only if the next one finds exactly the same.
+
+Files are UTF-8, or UTF-16 or UTF-32 with a byte order mark. A broken symbolic link is an error.
 """
 
 from __future__ import annotations

@@ -9,6 +9,10 @@ But shells and terminals address a job by one group. Three rules join the two:
 
 The *wrapper* is this ``artemis run`` or ``artemis lock`` process, and the *job* is its process group. The *witness* is
 a helper process in the program's group that reports which signals that group receives.
+
+The remaining differences from ``flock``: the wrapper exits with the program's code, so a shell's loop goes on if the
+program catches Ctrl-C and exits with another code than 130. SIGPIPE and SIGXFSZ are never ignored, and in the C locale
+the program gets ``LC_CTYPE=C.UTF-8``. A program that is not found gives 127, and one that cannot be executed 126.
 """
 
 from __future__ import annotations
