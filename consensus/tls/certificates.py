@@ -2,6 +2,10 @@
 
 A connection keeps the ``SSLContext`` it was opened with, so new files affect only new connections. A reload builds new
 contexts instead of modifying the old ones, which would keep the previous CAs and resume sessions that those allowed.
+
+A reload is rejected if clients or peers would refuse the new certificate. A host name or chain that the previous
+certificate failed in the same way is tolerated, as behind a proxy. With TLS between members, the previous CAs must also
+verify the new certificate, and the new CAs the previous one, because members reload at different times.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Turns the EndpointSlices of a Service into instances. No IO."""
+"""Turns the EndpointSlices of a Service into instances. No IO.
+
+An instance id is ``CLUSTER:NAMESPACE:POD:PORT``, with the port's name if it has one, and the address if there is no
+pod. An instance is up if its endpoint is ready, serving and not terminating, so a failed pod is down even with
+``publishNotReadyAddresses``.
+"""
 
 from __future__ import annotations
 

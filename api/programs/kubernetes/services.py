@@ -1,4 +1,9 @@
-"""Names and builds the Kubernetes Service for each exported Artemis service. No IO."""
+"""Names and builds the Kubernetes Service for each exported Artemis service. No IO.
+
+Characters that a name cannot have become ``-``, a leading digit gets ``svc-``, and the name is cut at 63 characters. If
+two services map to one name, neither is exported, unless one has the Service already. A Service keeps its cluster IP
+while it has no instances.
+"""
 
 from __future__ import annotations
 

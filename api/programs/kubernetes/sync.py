@@ -1,4 +1,9 @@
-"""Runs the import and the export in one event loop, while this replica holds the lock."""
+"""Runs the import and the export in one event loop, while this replica holds the lock.
+
+Syncs share a lock if they have the same cluster and export namespace or, without an export, the same import namespaces.
+The lock expires after 10 s, or a third of the leases' TTL if that is less. Artemis refuses the writes of a replica that
+has lost it; a late write to Kubernetes is repaired by the successor.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,12 @@
 
 A request that names a service outside the limit is refused before the state is read, so the response is the same
 whether or not that service exists. Lists omit such services. The limit is a ``ServiceScope``, or None for no limit.
+
+Whatever is derived from services follows the limit too: machines and Consul nodes, Eureka's hash code, findings, recent
+readers, teams, and the locks of primaries. The list of regions shows no sizes, exports or errors.
+
+When a limit changes, WebSockets with subscriptions and xDS streams stay open, and gain or lose services. A watch that
+names a forbidden service ends, and a response that is being built while the limit narrows fails.
 """
 
 from __future__ import annotations

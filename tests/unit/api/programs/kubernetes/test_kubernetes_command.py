@@ -86,11 +86,7 @@ def test_without_the_extra_the_command_says_how_to_install_it(monkeypatch):
 
 
 def test_the_manual_has_every_metric_and_reason():
-    table = (
-        (ROOT / "docs" / "reference" / "kubernetes-sync.md")
-        .read_text("utf-8")
-        .partition("| metric `artemis_kubernetes_…`")[2]
-    )
+    table = (ROOT / "docs" / "kubernetes-sync.md").read_text("utf-8").partition("| metric `artemis_kubernetes_…`")[2]
     exported = re.findall(r"# TYPE artemis_kubernetes_(\w+)", generate_latest(Status([]).metrics).decode())
     assert set(re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE)) == set(exported)
     assert [reason for reason in get_args(Reason) if f"`{reason}`" not in table] == []
