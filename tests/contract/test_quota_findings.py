@@ -176,7 +176,7 @@ def test_every_limit_without_a_setting_is_filled_by_a_test_and_explained_in_the_
         *LIMITS,
         "logical_instances",
     }
-    manual = (ROOT / "docs/reference/limits.md").read_text()
+    manual = (ROOT / "docs/sizing.md").read_text()
     assert [name for name in names if f"`{name}`" not in manual] == []
 
 

@@ -37,7 +37,7 @@ class Rule(NamedTuple):
 
 
 def documented_rules():
-    section = (ROOT / "docs/reference/outages.md").read_text("utf-8").partition("## Causes")[2].partition("\n#")[0]
+    section = (ROOT / "docs/history.md").read_text("utf-8").partition("## Causes")[2].partition("\n#")[0]
     rows = [[cell.strip(" `") for cell in line.split("|")[1:-1]] for line in section.splitlines() if line[:2] == "| "]
     return {cause: Rule(pages == "yes", finding, listed_as) for cause, _, pages, finding, listed_as in rows[1:]}
 
