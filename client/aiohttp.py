@@ -56,6 +56,12 @@ def service_session(
     ``aiohttp.TCPConnector``, and the other arguments to ``aiohttp.ClientSession``. Responses with one of the
     ``error_statuses`` count against their instance. Closing the session does not close ``client``.
 
+    It needs the extra ``aiohttp``: aiohttp 3.12 or later. ``ws_connect`` takes ``ws://orders/`` and ``wss://orders/``.
+    Pass ``middlewares`` to the session, not to a single request. To check certificates for a name, pass
+    ``server_hostname`` with the request. The connect timeout is the least of ``total``, ``connect`` and
+    ``sock_connect``. A call to a service without instances raises ``aiohttp.ClientConnectorError``, and a broken
+    connection ``ClientConnectionResetError``.
+
     Raises ``InvalidInput``.
     """
     check_client(client, AsyncArtemisClient)

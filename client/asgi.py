@@ -46,6 +46,17 @@ def register(
       application starts again.
     - ``ttl_ms``, ``checks``: as in ``AsyncArtemisClient.register``.
 
+    The adapter has these limits:
+
+    - A ``port`` on which the server does not listen is taken for a proxy's, and the instance is unlisted while that
+      port is closed. A server on loopback is not listed at another address.
+    - A replaced worker leaves the instance listed for up to one TTL, even if no successor starts. Outside Linux,
+      staying listed through SIGHUP requires uvicorn 0.51 or later.
+    - SIGTERM handlers that were installed before the registration run after the drain. Those of
+      ``loop.add_signal_handler`` run at once. uvicorn 0.28 uses that too, and cannot cut a drain short.
+    - Servers other than uvicorn only register, with a warning. Nothing is listed under Daphne, which runs no lifespan,
+      or under a ``TestClient``.
+
     The application starts even if the registry is unreachable. Raises ``InvalidInput``.
     """
     if not isinstance(client, AsyncArtemisClient | None):

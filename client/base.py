@@ -91,6 +91,10 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
           Registrations, sessions and locks keep using the previous token until a node refuses it.
         - ``cache_dir``: a directory in which followed services are cached, for processes that start during an outage.
 
+        ``cache_dir`` holds up to 64 MiB and about 10,000 services, and a damaged file in it is ignored. While
+        ``token_file`` is unusable, the previous token stays in use. Locks and sessions survive a refused token only if
+        the file's new token has the same name.
+
         Proxy environment variables are ignored: behind a proxy, a refused connection says nothing about the node.
         Raises ``InvalidInput``.
         """
@@ -136,6 +140,9 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
         and ``ARTEMIS_KEY``. ``arguments`` are passed to the constructor, and take precedence. With
         ``ARTEMIS_SERVERS=memory://``, the client uses a registry in this process, which requires the ``testing`` extra.
 
+        An empty variable counts as unset. A misspelled name, such as ``ARTEMIS_SERVER``, is an error unless the correct
+        one is set too.
+
         Raises ``InvalidInput`` with the name of the variable or argument.
         """
         if wants_memory(arguments):
@@ -152,6 +159,9 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
         ``fields`` are those of ``Instance``. By default, ``ip`` is the address from which this machine reaches the
         cluster, ``url`` is ``http://IP:PORT/``, and ``instance_id`` is ``HOSTNAME-PORT``. Region and zone come from
         ``ARTEMIS_REGION`` and ``ARTEMIS_ZONE``. A process without a port or URL is called ``HOSTNAME-PID``.
+
+        Such processes have the URL ``process://IP/``, and a pull-out of ``HOSTNAME`` covers all of them. Servers with
+        the same host name and port need explicit instance ids.
 
         Raises ``InvalidInput``.
         """

@@ -158,6 +158,10 @@ class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, K
         Followed services share their watch. Returns when a node has responded or, during an outage, within
         ``policy.budget_s`` with what is cached. ``any_status`` includes instances whose status is not ``up``.
 
+        Unlike ``lookup``, a view does not show which instances are held. The watch leaves a silent node after 10 s plus
+        ``policy.read_timeout_s``. If its URL gets too long for a node or proxy, it is divided among up to 64
+        connections, and services that still do not fit are read every 10 s.
+
         Raises ``InvalidInput``.
         """
         return await self._for_handle().followed.follow(service_id, any_status=any_status)

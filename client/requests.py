@@ -74,6 +74,11 @@ class ServiceAdapter(HTTPAdapter):
     ``error_statuses`` count against their instance. The other arguments are those of ``HTTPAdapter``, but
     ``max_retries`` must be 0. Closing the adapter does not close ``client``.
 
+    It needs the extra ``requests``: requests 2.32.2 or later, with urllib3 2. Mount it for ``https://`` too if you call
+    ``https://orders/``, or for ``http://orders/``, with the final slash, to call only that service by name. To check
+    certificates for a name, override ``init_poolmanager`` to add ``server_hostname``. A call to a service without
+    instances raises ``requests.ConnectionError``. The adapter may be created before a fork, and shared by threads.
+
     Raises ``InvalidInput``.
     """
 

@@ -25,6 +25,11 @@ class ServiceTransport(httpx.BaseTransport):
     ``error_statuses`` count against their instance. ``transport`` sends the requests; pass an ``HTTPTransport`` to
     configure certificates, limits or HTTP/2. Closing this transport does not close ``client``.
 
+    ``transport`` must be from the same package as the session, and httpx2's type hints need a ``cast``. To call only
+    some services by name, use ``mounts={"all://orders": transport}``. To check certificates for a name, pass
+    ``extensions={"sni_hostname": "orders"}`` with the request. A call to a service without instances raises
+    ``httpx.ConnectError``. The transport may be created before a fork, and shared by threads.
+
     Raises ``InvalidInput``.
     """
 

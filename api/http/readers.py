@@ -5,6 +5,9 @@ table of readers in one batch, which is much cheaper than an update per request 
 
 A full table drops new readers and keeps the known ones. Evicting the least recently used would drop exactly the slow
 pollers, which matter most: a removed instance gets traffic until the slowest poller has read again.
+
+A reader's interval is the longest gap between its last ``READS_KEPT`` reads. Clients with the same address, request,
+token and ``User-Agent`` count as one reader.
 """
 
 from __future__ import annotations

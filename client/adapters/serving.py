@@ -1,4 +1,9 @@
-"""What the adapters for web servers share: their arguments, and how they list and unlist an address."""
+"""What the adapters for web servers share: their arguments, and how they list and unlist an address.
+
+Servers of one machine may share an instance, as behind one nginx, and the last one to stop unregisters it. They find
+each other through ``claims``. Without a quorum, unregistering delays the shutdown by the client's ``budget_s``. A
+caller that watches a frozen node needs up to 15 s to learn of a drain.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""What the sessions, locks, campaigns and key views of one client share."""
+"""What the sessions, locks, campaigns and key views of one client share.
+
+Closing never releases a lock under which work may still run. It releases the locks of its caller and of finished tasks,
+and those of a finished thread only if the application has no other thread and does not use gevent. At exit, the
+blocking client releases the rest, except those of running daemon threads. A closed client with a custom ``transport``
+cannot.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 URLs, tags and metadata may hold secrets under any name, so they never go to a log or a pipe. The definition is what
 ``artemis export`` writes, and is read before the write. That read is optional: if it is denied, fails or is slow, the
 command continues without a definition. Without a terminal, nothing is read.
+
+A definition has neither a rule's staged weights nor a policy's reason. There is none for links to regions, or for what
+``export`` leaves out.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Decides when the program of ``artemis run`` is ready to be registered."""
+"""Decides when the program of ``artemis run`` is ready to be registered.
+
+A port that was open before the program started may belong to a proxy, to systemd's socket activation, or to a
+predecessor. On Linux, the instance is then not listed while the port belongs to another ``artemis run`` that is
+stopping. If the earlier socket closes, the instance is unlisted until the port is open again.
+"""
 
 from __future__ import annotations
 
