@@ -133,12 +133,9 @@ def _index_code(text: str) -> str:
 
 
 def _navigation(readme: str) -> str:
-    """One section of the sidebar for each row of the tables under "Documentation"."""
+    """One section of the sidebar for each row of the table under "Documentation"."""
     sections = []
-    prefix = ""
     for title, links in re.findall(r"^\| (.+?) \|(.+)", readme.partition("\n## Documentation\n")[2], re.MULTILINE):
-        if title == "reference":  # the header of the second table
-            prefix = "reference: "
         if pages := [found["path"] for found in LINK.finditer(links)]:
-            sections.append(fenced("\n".join([":hidden:", f':caption: "{prefix}{title}"', "", *pages]), "{toctree}"))
+            sections.append(fenced("\n".join([":hidden:", f':caption: "{title}"', "", *pages]), "{toctree}"))
     return "\n" + "\n\n".join(sections)
