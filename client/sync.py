@@ -249,6 +249,10 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
         Followed services share their watch. Returns when a node has responded or, during an outage, within
         ``policy.budget_s`` with what is cached. ``any_status`` includes instances whose status is not ``up``.
 
+        Unlike ``lookup``, a view does not show which instances are held. The watch leaves a silent node after 10 s plus
+        ``policy.read_timeout_s``. If its URL gets too long for a node or proxy, it is divided among up to 64
+        connections, and services that still do not fit are read every 10 s.
+
         Raises ``InvalidInput``.
         """
         return run_sync(ClientOperations.follow(cast(_Operations, self), service_id, any_status=any_status))

@@ -202,5 +202,8 @@ class Keys(KeysHandle):
         Following a prefix again returns the same view. The first call raises ``Unavailable`` during an outage, unless
         ``persist`` is set and an earlier process has stored the keys. ``persist`` writes the values to ``cache_dir``,
         unencrypted and readable only by the current user.
+
+        Up to 16 MiB are stored for a prefix. Stored keys are ``stale`` until a node responds. They are not used if the
+        token is refused.
         """
         return run_sync(AsyncKeys.follow(cast(AsyncKeys, self), prefix, persist=persist))

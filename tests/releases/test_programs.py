@@ -21,8 +21,9 @@ from tests.support.sample_programs import JAVA_PROPERTIES, TWO_WORKERS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-PYTHON_PAGES = ("README.md", "docs/client.md", "docs/reference/python-client.md")
-SHELL_PAGES = ("README.md", "docs/reference/watch.md", "docs/reference/command-line.md")
+PYTHON_PAGES = ("README", "docs/client", "docs/reference/python-client")
+SHELL_PAGES = ("README", "docs/reference/watch", "docs/reference/http-api", "docs/reference/command-line")
+"""Not every release has all of these pages."""
 RUN_SNIPPETS = """
 import json, sys
 sys.path.append(sys.argv[2])  # the application's own libraries, such as requests, which a release does not install
@@ -55,7 +56,8 @@ def backend():
 
 def manual(release, pages, node):
     """Return the text of a release's pages, with the node's URL in place of the example cluster's."""
-    text = "\n".join((release.source / page).read_text("utf-8") for page in pages)
+    paths = [release.source / f"{page}.md" for page in pages]
+    text = "\n".join(path.read_text("utf-8") for path in paths if path.exists())
     return re.sub(r"127\.0\.0\.1:808\d", node.url.removeprefix("http://"), text)
 
 

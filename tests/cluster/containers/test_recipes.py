@@ -12,7 +12,7 @@ from jepsen_lite.waiting import until
 from tests.cluster.containers.sites import GUIDE, REGISTRY
 from tests.support import spring
 from tests.support.containers import MACHINE
-from tests.support.programs import nginx_command, snippets
+from tests.support.programs import SPRING_RECIPES, nginx_command, snippets
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -141,7 +141,7 @@ def test_spring_registers_its_host_name_with_eureka_unless_it_prefers_the_addres
 
 @pytest.mark.repetition
 def test_a_killed_spring_consul_client_is_removed_although_its_address_is_reused(site):
-    (recipe,) = [each for each in snippets("Consul") if "spring:" in each]
+    (recipe,) = snippets(*SPRING_RECIPES["Consul"])
     pod = run_spring(site, "consul-client", recipe)
     assert site.instances()[0]["ip"] == pod.ip
     assert [check["type"] for check in site.checks()] == ["ttl"]

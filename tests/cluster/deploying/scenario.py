@@ -121,7 +121,7 @@ class Scenario:
             "spring.cloud.consul.discovery.heartbeat.use-actuator-health": "false",
         }
         if with_recipe:
-            (recipe,) = [each for each in place.snippets(registry) if "spring:" in each]
+            (recipe,) = place.snippets(*programs.SPRING_RECIPES[registry])
             properties["spring.config.location"] = "file:" + place.file("application.yml", recipe)
         else:
             node = self.cluster.addresses["n1"]

@@ -19,17 +19,15 @@ BLOCK = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 OUTPUTS = {
     "docs/client.md": [
+        "",
         "['http://127.0.0.1:8000/']\n",
         "http://10.0.0.7:8080/ 1 1 False\n",
         "http://10.0.0.7:8080/shop/api/7\n",
         "http://10.0.0.7:8080/shop/api/7\n",
         "http://10.0.0.7:8080/shop/api/7\n",
+        "start [('orders', 1)]\n[(2, 'new', 'stock-1')]\n",
         "instance.url | must be a non-blank string, not None\n",
         "http://10.0.0.7:8080/\n()\n",
-    ],
-    "docs/reference/python-client.md": [
-        "",
-        "start [('orders', 1)]\n[(2, 'new', 'stock-1')]\n",
     ],
 }
 """What the blocks of each page print, in order."""

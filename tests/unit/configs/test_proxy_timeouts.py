@@ -34,7 +34,7 @@ LONGEST_WAIT_S = {
     ("docs/load-balancers.md", "haproxy"): ANY_CLIENT_S,
     ("docs/migration.md", "haproxy"): ANY_CLIENT_S,
     ("docs/consul.md", "haproxy"): ANY_CLIENT_S,
-    ("docs/reference/console.md", "nginx"): ANY_CLIENT_S,  # it forwards the API too
+    ("docs/console.md", "nginx"): ANY_CLIENT_S,  # it forwards the API too
     ("configs/oauth2-proxy.cfg", "oauth2-proxy"): CONSOLE_S,
 }
 FORWARDS = {
