@@ -2,6 +2,9 @@
 
 A watch only says which services to read again. Its events lack the protocol-specific (foreign) registration, and the
 state of *hidden* instances, which lookups omit because they are pulled out, failing or starting.
+
+The view also reads everything again every ``RELOAD_S``. So a change between ``passing`` and ``warning`` can take that
+long to reach Consul.
 """
 
 from __future__ import annotations

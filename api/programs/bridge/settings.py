@@ -1,4 +1,7 @@
-"""The validated settings of the bridge, and what it reports about itself."""
+"""The validated settings of the bridge, and what it reports about itself.
+
+With ``--service``, the copies of other services are left alone: they expire, or need ``--clean``.
+"""
 
 from __future__ import annotations
 

@@ -8,6 +8,8 @@ within the zone at which the system's resolver arrives through a search domain o
 is divided among them. Loopback addresses for the member's own name are served only if ``dns_listen`` is on loopback.
 The responding member also resolves the names of imported instances, so such a name within the zone must include its
 region.
+
+A name that keeps no address is served as an SRV target, and as a CNAME only if no instance has an IP address.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ A stream has no queue, only the names that have changed since its last response.
 
 A service that a stream may not read is sent without endpoints. Closing the stream would also stop the updates of
 Envoy's other clusters.
+
+Resource types that are not served get an empty response. Envoy starts without them after ``initial_fetch_timeout``.
 """
 
 from __future__ import annotations

@@ -10,6 +10,8 @@ An id that only a trusted proxy has registered as its own, before it named its h
 report, deregistration or maintenance call. That excludes a host that once had the id itself, so that a repeated
 deregistration cannot remove another replica. Once the index forgets the departure of an id that is still in use, other
 hosts need ``ID@HOST`` for it.
+
+An instance can have both an operator's pull-out and maintenance mode. ``artemis bring-back`` then ends only the former.
 """
 
 from __future__ import annotations

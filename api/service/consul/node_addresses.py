@@ -2,6 +2,8 @@
 
 What a token that is limited to some services writes applies only to those services. Otherwise such a token could
 redirect the name of a machine that others use.
+
+That does not hold for an address that was written under ``access = "warn"``, when the limits were not in force.
 """
 
 from __future__ import annotations
