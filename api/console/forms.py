@@ -6,6 +6,9 @@ the preview is computed again on submission. If the two differ, nothing is chang
 A handler reports a failure by raising ``ConsoleError``. The console then shows the form again, with the cause and with
 the submitted fields in place of the query. So a form must submit the parameters of its page under the same names, and
 take the values of its inputs from ``query``.
+
+A draft that outlives its login is kept only in the login page, never in a URL or the browser's storage. After the
+login, the form returns unsubmitted.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The filters, sort order and position of a list page, which its links and its API request share."""
+"""The filters, sort order and position of a list page, which its links and its API request share.
+
+Filters and sorting apply to the whole list, not only to the visible page.
+"""
 
 from __future__ import annotations
 

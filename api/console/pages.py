@@ -186,7 +186,7 @@ async def traffic(api: ApiClient, query: QueryParams) -> PageContent:
 
 
 async def regions(api: ApiClient, query: QueryParams) -> PageContent:
-    """The links to other regions, and the failover policies."""
+    """The links to other regions, with the errors that this node has seen, and the failover policies."""
     links = await api.read("regions")
     failover = await api.read("failover", after=query.get("after"), limit=100)
     fields = {"links": links, "failover": failover, "poll": bool(links["imports"])}

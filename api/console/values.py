@@ -3,6 +3,8 @@
 A browser sends every line break of a text area as CRLF, and cannot hold invalid UTF-8 or NUL in one. So a value is
 edited as text only if that can be reversed exactly, and otherwise as base64. ``static/forms.js`` applies the same rule
 when the user switches the format.
+
+Values appear only in the bodies of pages, never in URLs or logs.
 """
 
 from __future__ import annotations

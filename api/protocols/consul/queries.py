@@ -2,6 +2,10 @@
 
 ``?index=N`` waits until the result has changed since that index. An error is never an empty result, so that clients
 keep what they had. ``?dc=`` names this cluster's region, or an imported one, which is read from the local copy.
+
+For an imported region, a ``consistent`` read gets HTTP 500 and a write 403. ``X-Consul-LastContact`` describes this
+node, not the age of the copy. The nodes of remote instances are listed only with ``dc``. An instance that a failover
+has added keeps the ``@region`` in its ``ID``, and has that region as its ``Datacenter``.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 A local service that has failed over to such a region already has copies of that region's instances. The copies are left
 out, because they have the same ids as the imported instances.
+
+``apps__hashcode`` counts the local and the imported instances. An imported instance always has an ``instanceId``.
 """
 
 from __future__ import annotations

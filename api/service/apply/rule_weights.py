@@ -2,6 +2,9 @@
 
 A definition gives each group one weight. A stored rule splits that weight among the group's zones, in proportion to
 their instance counts, which change all the time. So a rule matches if each group has the right total share.
+
+In a rule other than ``canary``, a group without ``zone_id`` gets weights only for the zones in which it has instances.
+When it gains a zone, the rule no longer matches, and the next apply updates it.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 An installed package declares them in the entry point group ``artemis.discovery_filters``. Each gets a service id and
 the service's instances, which it cannot modify, and returns those to show. It runs in a thread after the service has
 changed, and the result is cached. Watches, deltas and pushes are not filtered.
+
+After a timeout, lookups skip the filter for ``BACKOFF_S_MIN``. That pause doubles with each further timeout, up to
+``BACKOFF_S_MAX``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Checks ``artemis kv import`` before its first write: what it replaces, and whether it fits and can be undone."""
+"""Checks ``artemis kv import`` before its first write: what it replaces, and whether it fits and can be undone.
+
+An import that would exceed a quota or a team's share changes nothing. A large one takes several transactions, though,
+so an outage can still stop it midway.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Parses the files of ``artemis kv import``: exports of Artemis and Consul, and dumps of ``GET /v1/kv/?recurse``."""
+"""Parses the files of ``artemis kv import``: exports of Artemis and Consul, and dumps of ``GET /v1/kv/?recurse``.
+
+An unknown field is an error, and so is a key that appears twice, even in different namespaces of Consul Enterprise.
+"""
 
 from __future__ import annotations
 
