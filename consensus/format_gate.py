@@ -11,7 +11,7 @@ until this node has applied that entry.
    an entry that they cannot apply. Any later format still needs all members (``digests``).
 3. A peer that announces an older format is *refused*: nothing is sent to it, and its messages are dropped. If an
    upgrade hold is the cause, an operator still wants to be able to roll back. So this node does not lead either, unless
-   its data is too new for that already.
+   its data is too new for that already. It knows only the holds of peers that it has heard from since it started.
 
 A peer's first messages may arrive before its announcement. That is safe, because all releases have the same Raft
 messages. Releases 0.1.0 and 0.2.0 do not pass the handshake.

@@ -1,4 +1,8 @@
-"""Applies changed settings and certificates to a running node."""
+"""Applies changed settings and certificates to a running node.
+
+SIGHUP is deferred during start-up and ignored during shutdown. A reload that changes ``advertise`` or ``tls_members``
+to something that the certificate does not cover is rejected as a whole.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,9 @@ While Artemis is down, nothing changes.
 
 Each pass compares both sides, and starts a task for every name that needs writes. It does not wait for them, so a
 write that is slow or fails delays no other Service.
+
+A Service that somebody has taken over is never changed or deleted. Its endpoints stay current while it has no selector
+and still has the sync's port. Otherwise the sync deletes its own slices.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Keeps the instances in Artemis equal to the endpoints of the chosen Services, and renews their leases."""
+"""Keeps the instances in Artemis equal to the endpoints of the chosen Services, and renews their leases.
+
+Nothing is removed from a namespace until it has been listed completely. An instance that Artemis has lost is registered
+again within a third of the TTL, once the API server has confirmed its pod. The instances of a namespace that is taken
+off the list are not removed, but expire.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 An instance id is ``CLUSTER:NAMESPACE:POD:PORT``, with the port's name if it has one, and the address if there is no
 pod. An instance is up if its endpoint is ready, serving and not terminating, so a failed pod is down even with
 ``publishNotReadyAddresses``.
+
+The id of a load balancer's instance ends in ``:load-balancer``. ``zone_id`` and ``machine_name`` are the endpoint's
+zone and node, and ``protocol`` is the port's ``appProtocol``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""``artemis snapshot``: saves, inspects and restores backups of the cluster's state."""
+"""``artemis snapshot``: saves, inspects and restores backups of the cluster's state.
+
+``save`` streams the backup, so it takes less than 100 MB of memory. It verifies only the checksum, and therefore also
+works with a cluster of a later version. ``inspect`` and ``restore`` decode the whole state.
+"""
 
 from __future__ import annotations
 
