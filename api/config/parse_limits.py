@@ -3,6 +3,9 @@
 The size of a file does not bound what parsing it costs. ``tomllib`` takes quadratic memory for a dotted key, all
 parsers recurse, a value of two bytes becomes an object of hundreds, and a few YAML aliases can stand for gigabytes. So
 the structure is measured before a parser builds it.
+
+Each part of a dotted TOML key is a level, and the name of a field may count as a value. A YAML alias counts with all
+the values and characters that it stands for.
 """
 
 from __future__ import annotations

@@ -46,6 +46,7 @@ ADDRESSES_MAX = 4
 REPORT_SIZE_MAX = 128 * 1024
 """Maximum size of a report, counted as the characters of its ids plus 32 per renewal."""
 CPU_SAMPLES = 40
+"""The finding ``cpu-headroom`` uses the median of this many samples, which are taken once a second."""
 CLIENT_SHARE = 2 / 3
 """The fraction of a member's CPU usage that grows in proportion to its number of clients.
 

@@ -157,7 +157,8 @@ def serves_stale_reads(status: NodeStatus, children: Sequence[ChildState] = ()) 
     """Whether the node has joined its cluster since it started, and still serves stale reads.
 
     A rolling restart that waits for this probe keeps the quorum. If the quorum is lost, the surviving members still
-    pass the probe, and so stay in their load balancer.
+    pass the probe, and so stay in their load balancer. A node fails it again if it is quarantined, or if its disk, DNS
+    process or xDS process fails.
     """
     return status.joined and status.ready and not child_reasons(children)
 

@@ -1,4 +1,7 @@
-"""The history's files, and how much of the disk they may use. Every limit on their size comes from ``DiskBudget``."""
+"""The history's files, and how much of the disk they may use. Every limit on their size comes from ``DiskBudget``.
+
+``history-previous.sqlite`` does not count towards ``history_bytes``, and is deleted when the disk is short of space.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Derives the events of leaders, which are not in the log, from what the member knows at each write."""
+"""Derives the events of leaders, which are not in the log, from what the member knows at each write.
+
+They carry this member's clock. The member looks about once a second, so it can miss a shorter term.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Derives the transitions of outages: from the changes of a log entry, and from the state at the end of a gap."""
+"""Derives the transitions of outages: from the changes of a log entry, and from the state at the end of a gap.
+
+The kind of an outage that began in a gap is inferred from the state, so such a drain has no author. A link between
+regions does not carry the cause of a removal, so the removal of an imported instance counts as a failure.
+"""
 
 from __future__ import annotations
 
