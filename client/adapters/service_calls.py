@@ -2,7 +2,7 @@
 
 - The instance's URL supplies scheme, host and port. Its path is prepended to the request's path.
 - ``https://orders`` goes only to instances with an ``https`` URL, ``http://orders`` to any.
-- A URL with a port or an IP address is not a service name, and is called directly.
+- A URL with an IP address, or a port other than its scheme's default, is called directly.
 - A request that cannot connect is retried at other addresses, once each. So is a GET, HEAD or OPTIONS whose connection
   breaks before the response, and any request that another service has refused (``targets``), but in these two cases
   only if the body can be replayed. No other request is sent twice. Retries stop when the connect timeout has passed.
@@ -14,6 +14,10 @@
 
 The adapters ``transports`` (httpx), ``requests`` and ``aiohttp`` send the requests, and
 translate the errors of their library to a ``Failure``.
+
+Absolute links in a body are not rewritten, so they have the instance's address unless the request sets ``Host``. A
+proxy that is configured in the library applies to services, unless it is the one in the environment. The first call to
+a service waits for ``follow``, which ignores the request's timeout during an outage, except for aiohttp's ``total``.
 """
 
 from __future__ import annotations

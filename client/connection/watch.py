@@ -1,4 +1,8 @@
-"""The resumable watch of both services and keys. It makes the requests that a ``Cursor`` asks for."""
+"""The resumable watch of both services and keys. It makes the requests that a ``Cursor`` asks for.
+
+Closing the client ends a watch, which with a custom ``transport`` may take ``wait_s``. In a forked child, a watch that
+no thread was iterating continues from its revision.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""The handles that ``lock`` and ``session`` return."""
+"""The handles that ``lock`` and ``session`` return.
+
+If the body of a ``with`` statement releases the lock and acquires it again, leaving the block releases it. That
+includes an ``acquire()`` in a task or pool job that has finished. One that is still running keeps the lock, and so does
+another ``with`` statement. On a shared handle, the client cannot tell on whose behalf a pool thread has acquired the
+lock.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,9 @@ Its background tasks are then greenlets, which run only while their thread yield
 Gunicorn or uWSGI may never yield. So the heartbeats get an OS thread, and the events and the lock that they share with
 the greenlets have to work across OS threads. gevent's own events and locks may rely on an event loop that is not
 running.
+
+gevent may patch at any time. If it patches ``threading`` while the client's threads run, Python prints a harmless
+``KeyError`` when each of them ends.
 """
 
 from __future__ import annotations
