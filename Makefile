@@ -176,7 +176,7 @@ lint: $(INSTALLED)  ## style, format, types and declared dependencies; changes n
 
 verify: lint test test-docs test-rest  ## all that CI checks, except upgrade-test and the newest Python
 
-fix: $(INSTALLED)  ## fix format and import order, and regenerate the blocking client's methods and the generated pages of docs/reference/
+fix: $(INSTALLED)  ## fix format and import order, and regenerate the blocking client's methods and the generated parts of docs/
 	$(BIN)/python -m tools.blocking_methods
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
