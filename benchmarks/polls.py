@@ -19,7 +19,7 @@ from benchmarks import wrk
 from benchmarks.consul_load import GO_CLIENT, GZIP
 from benchmarks.cpu_cost import CostReport, CostRow, alternate, sample
 from benchmarks.registry_load import INSTANCES_PER_SERVICE, Artemis, service_id
-from benchmarks.report import as_text, machine, store
+from benchmarks.report import as_text, machine
 from benchmarks.scratch import RESULTS, scratch
 from benchmarks.systems import content_of, send_all, send_first
 from benchmarks.wrk import BenchmarkError, Workload
@@ -97,12 +97,9 @@ def polls(size: int) -> list[Poll]:
 @click.option("--seconds", type=click.IntRange(1, 600), default=2, show_default=True, help="Of each sample.")
 @click.option("--connections", type=click.IntRange(1), default=32, show_default=True)
 @click.option("--size", type=click.IntRange(10), default=1_000, show_default=True, help="Instances, in services of 10.")
-@click.option("--write", is_flag=True, help="Store the result in benchmarks/measured.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of the table.")
-def main(*, only: str, runs: int, seconds: int, connections: int, size: int, write: bool, as_json: bool) -> None:
+def main(*, only: str, runs: int, seconds: int, connections: int, size: int, as_json: bool) -> None:
     """Compare the CPU time of the polls of Traefik, Envoy and Prometheus with that of a native lookup."""
-    if write and only:
-        raise click.UsageError("--write stores all rows, so it cannot be combined with --only")
     known = polls(size)
     chosen = [poll for poll in known if only in poll.workload.name]
     if not chosen:
@@ -116,8 +113,6 @@ def main(*, only: str, runs: int, seconds: int, connections: int, size: int, wri
     except (BenchmarkError, ClusterError, NotSent, Lost) as exc:
         raise click.ClickException(str(exc)) from exc
     report = CostReport(about=about, baseline="native lookup", size=size, connections=connections, rows=rows)
-    if write:
-        store(NAME, report)
     print(as_text(report) if as_json else report.table())
 
 

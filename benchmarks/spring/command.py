@@ -91,9 +91,9 @@ def main(
     estates = {name: applications or size for name, size in APPLICATIONS.items() if only in name}
     if not estates:
         raise click.BadParameter(f"one of: {', '.join(APPLICATIONS)}; or a part of one", param_hint="--only")
-    if write and (only or systems or not settle):
-        raise click.UsageError("--write stores all rows, so it cannot be combined with --only, --system or --no-settle")
     systems = [system for system in SYSTEMS if system in systems or not systems]
+    if write and (only or not settle or not {"checkout", "real"} <= set(systems)):
+        raise click.UsageError("--write needs the systems checkout and real, and neither --only nor --no-settle")
     if "real" in systems:
         _require_real_servers(list(estates))
     (release,) = [each for each in releases() if each.version == against]
