@@ -20,7 +20,6 @@ from artemis.client.connection.pool import HttpPool
 from artemis.client.connection.responses import parse_known_leader
 from artemis.client.connection.tokens import AccessToken
 from artemis.client.coordination.campaigns import CampaignHandle
-from artemis.client.coordination.contender import Contender
 from artemis.client.coordination.keeper import DEFAULT_TTL_MS as SESSION_TTL_MS
 from artemis.client.coordination.key_view import reload_key_views
 from artemis.client.coordination.keys import KeysHandle, Value, to_bytes
@@ -221,7 +220,7 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
         """
         coordinator = self._for_handle().coordinator
         fields = {"name": name, "limit": limit, "value": to_bytes(value)}
-        return self._lock_type(Contender(coordinator, fields, ttl_ms=ttl_ms, timeout_s=timeout_s, owner=owner))
+        return self._lock_type(coordinator, fields, ttl_ms=ttl_ms, timeout_s=timeout_s, owner=owner)
 
 
 AnyClient = BaseClient[Any, Any, Any, Any, Any, Any]

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from artemis.client.coordination.contender import Contender
 from artemis.client.coordination.coordinator import Coordinator
 from artemis.client.coordination.locks import AsyncLock, LockHandle, contender_of
 from artemis.client.registration.registrations import RegistrationView
@@ -56,7 +55,7 @@ class CampaignHandle(Generic[LockT]):
         self.instance_key: InstanceKey | None = instance.key
         self._client = client
         self._pid = os.getpid()
-        self._new_contender = partial(Contender, client, fields, ttl_ms=ttl_ms, timeout_s=None, owner=None)
+        self._new_lock = partial(self._lock_type, client, fields, ttl_ms=ttl_ms, timeout_s=None, owner=None)
         self._lock = self._next_lock()
         self._on_elected, self._on_deposed = callbacks
         self._resigned = client.runtime.new_event()
@@ -109,9 +108,10 @@ class CampaignHandle(Generic[LockT]):
 
     def _next_lock(self) -> LockT:
         """Create the lock of the next term, and compete with it from now on."""
-        self._contender = self._new_contender()
+        lock = self._new_lock()
+        self._contender = contender_of(lock)
         self._contender.is_campaign = True
-        return self._lock_type(self._contender)
+        return lock
 
     async def _run(self) -> None:
         client = self._client

@@ -80,7 +80,9 @@ class KeyView(Mapping[str, KeyEntry]):
     keys, for about ``policy.budget_s`` at most.
     """
 
-    def __init__(self, client: Coordinator, prefix: str, state: KeyState, cursor: KeyCursor, age_s: float) -> None:
+    def __init__(
+        self, client: Coordinator, prefix: str, state: KeyState, cursor: KeyCursor | None = None, age_s: float = 0.0
+    ) -> None:
         """``cursor`` continues the watch. ``state`` is the cursor's first read, or comes from disk in an outage."""
         self.prefix = prefix
         """The prefix of the followed keys."""
@@ -91,7 +93,11 @@ class KeyView(Mapping[str, KeyEntry]):
         self._apply(state)
         self._confirmed_at -= age_s
         self._follower = Follower(
-            client.connection, cursor, self._on_event, name="keys", what=f"the watch of the keys {prefix!r}"
+            client.connection,
+            cursor or KeyCursor(client.factory, prefix, state.revision),
+            self._on_event,
+            name="keys",
+            what=f"the watch of the keys {prefix!r}",
         )
 
     @property

@@ -15,6 +15,7 @@ from types import TracebackType
 from typing import Self
 
 from artemis.client.coordination.contender import Contender
+from artemis.client.coordination.coordinator import Coordinator
 from artemis.client.coordination.keeper import SessionKeeper
 from artemis.client.errors import LockLost, LockTimeout
 from artemis.errors import InvalidInput
@@ -63,8 +64,17 @@ class LockHandle:
     the handle's ``held`` stays False, unless the lock is acquired again through this same handle.
     """
 
-    def __init__(self, contender: Contender) -> None:
-        self._contender = contender
+    def __init__(
+        self,
+        client: Coordinator,
+        fields: Mapping[str, object],
+        *,
+        ttl_ms: int,
+        timeout_s: float | None,
+        owner: str | None,
+    ) -> None:
+        """``fields`` are the body fields of the request that acquires the lock."""
+        self._contender = Contender(client, fields, ttl_ms=ttl_ms, timeout_s=timeout_s, owner=owner)
         self._pinned: SessionKeeper | None = None
 
     @property
