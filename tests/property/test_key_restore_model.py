@@ -226,7 +226,7 @@ def test_with_a_full_budget_a_restore_is_exact_or_changes_nothing(seed, monkeypa
 
 
 BUGS = {
-    "an identical put counts": ("key_versions:KeyVersions.on_keys_written", "if finds_repeats and", "if False and"),
+    "an identical put counts": ("keys.versions:KeyVersions.on_keys_written", "if finds_repeats and", "if False and"),
     "flags are not content": ("keys.past:same_content", "first.flags == second.flags and ", ""),
     "gaps are ignored": ("keys.gaps:GapIndex.covers", "position > 0", "False"),
     "merged gaps are ignored": ("keys.reversals:Restore._select", "self.gap = max(self.gap, gap)", "pass"),
