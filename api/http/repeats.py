@@ -63,6 +63,8 @@ class Repeater:
             return
         if not plans.request or request.summary.is_from_browser:  # browsers need the CORS middleware
             return
+        if plans.skips_request():
+            return
         size = _size_of(request, plans.request)
         plan: Plan
         if response.renewed is not None and not response.raw_headers:

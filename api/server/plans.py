@@ -25,6 +25,13 @@ SHARED_BYTES_MAX: Final = 32 * 1024 * 1024
 """Further room for all connections together."""
 CONNECTION_BYTES_MAX: Final = 1024 * 1024
 """The most that one connection may use: about 150 plans."""
+SKIPS_AFTER_EVICTION: Final = 30
+"""How many further requests get no plan after one plan has displaced another.
+
+A proxy's connection may cycle through more requests than it has room for. If each got a plan, each plan would be
+evicted before its first use, and making it costs a third of a lookup. The pause keeps most plans for long enough to be
+used, and still lets them follow a change of the requests.
+"""
 
 
 class WaitingConnection(Protocol):
@@ -70,11 +77,23 @@ class PlanMemory:
 class ConnectionPlans:
     """The plans of one connection, and what the application needs to know about its latest request."""
 
-    __slots__ = ("_memory", "_size", "by_request", "head", "idle_s", "is_counted", "is_first", "request", "waited_ms")
+    __slots__ = (
+        "_memory",
+        "_size",
+        "_skips",
+        "by_request",
+        "head",
+        "idle_s",
+        "is_counted",
+        "is_first",
+        "request",
+        "waited_ms",
+    )
 
     def __init__(self, memory: PlanMemory) -> None:
         self._memory = memory
         self._size = 0
+        self._skips = 0
         self.by_request: dict[bytes, Plan] = {}
         """The oldest first."""
         self.request = b""
@@ -95,6 +114,13 @@ class ConnectionPlans:
         self.head = head
         self.is_first = is_first
 
+    def skips_request(self) -> bool:
+        """Whether the latest request is to get no plan, because of a recent eviction. Ask once for each request."""
+        if not self._skips:
+            return False
+        self._skips -= 1
+        return True
+
     def put(self, plan: Plan, size: int) -> None:
         """Keep ``plan``, which takes ``size`` bytes, for the latest request. Older plans make room if necessary."""
         self.discard(self.request)
@@ -104,6 +130,7 @@ class ConnectionPlans:
             return
         while self._size + size > size_max:
             self.discard(next(iter(self.by_request)))
+            self._skips = SKIPS_AFTER_EVICTION
         plan.request = self.request
         plan.head = self.head
         plan.size = size

@@ -209,6 +209,29 @@ async def test_ever_new_requests_take_bounded_memory_and_leave_other_connections
     assert server.config.plan_memory.used == 0
 
 
+@pytest.mark.parametrize(("count", "served_min"), [(10, 10), (20, 5), (60, 5)])
+@virtual
+async def test_a_connection_with_more_requests_than_room_still_serves_some_and_follows_a_change(count, served_min):
+    server = Server(consul=True)
+    connection = await server.connect(LOOKUP, "a")
+
+    async def served_from_plans(requests):
+        served = 0
+        for request in requests:
+            cycle = connection.cycle
+            await server.send(connection, request)
+            served += connection.cycle is cycle
+        return served
+
+    with patch.object(plans, "CONNECTION_BYTES_MAX", 70_000):  # about 13 plans
+        requests = [get(f"/v1/kv/key{number}") for number in range(count)]
+        await served_from_plans(requests)
+        assert await served_from_plans(requests) >= served_min
+        await served_from_plans([get("/v1/kv/other")] * (plans.SKIPS_AFTER_EVICTION + 1))
+        assert await served_from_plans([get("/v1/kv/other")]) == 1
+    await server.close()
+
+
 @pytest.mark.parametrize(
     "target",
     ["/api/discovery/service?serviceId=orders", "/api/keys/get?key=k", "/v1/kv/k", "/v1/health/service/orders"],
