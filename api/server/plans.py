@@ -32,6 +32,14 @@ A proxy's connection may cycle through more requests than it has room for. If ea
 evicted before its first use, and making it costs a third of a lookup. The pause keeps most plans for long enough to be
 used, and still lets them follow a change of the requests.
 """
+MISSES_PER_REVIEW: Final = 100
+"""A full connection compares its hits and misses once this many requests have needed their handlers."""
+MISSES_PER_HIT_MAX: Final = 2
+SKIPS_AFTER_REVIEW: Final = 5_000
+"""A connection with too few hits loses its plans, and gets none for this many requests.
+
+Plans that are rarely used cost more than they save. The pause is long, because each new try makes a full set of them.
+"""
 
 
 class WaitingConnection(Protocol):
@@ -79,10 +87,12 @@ class ConnectionPlans:
 
     __slots__ = (
         "_memory",
+        "_misses",
         "_size",
         "_skips",
         "by_request",
         "head",
+        "hits",
         "idle_s",
         "is_counted",
         "is_first",
@@ -94,6 +104,9 @@ class ConnectionPlans:
         self._memory = memory
         self._size = 0
         self._skips = 0
+        self._misses = 0
+        self.hits = 0
+        """How many repeats were passed to their plans since the last review."""
         self.by_request: dict[bytes, Plan] = {}
         """The oldest first."""
         self.request = b""
@@ -115,7 +128,9 @@ class ConnectionPlans:
         self.is_first = is_first
 
     def skips_request(self) -> bool:
-        """Whether the latest request is to get no plan, because of a recent eviction. Ask once for each request."""
+        """Whether the latest request is to get no plan, because of a lack of room. Ask once for each request."""
+        if self.by_request:
+            self._misses += 1
         if not self._skips:
             return False
         self._skips -= 1
@@ -127,6 +142,10 @@ class ConnectionPlans:
         shared_room = SHARED_BYTES_MAX - self._memory.used + _shared_part(self._size)
         size_max = min(CONNECTION_BYTES_MAX, OWN_BYTES_MAX + shared_room)
         if size > size_max:
+            return
+        if self._size + size > size_max and not self._passes_review():
+            self.clear()
+            self._skips = SKIPS_AFTER_REVIEW
             return
         while self._size + size > size_max:
             self.discard(next(iter(self.by_request)))
@@ -147,6 +166,14 @@ class ConnectionPlans:
         self.begin(b"")
         self.by_request.clear()
         self._resize(0)
+
+    def _passes_review(self) -> bool:
+        """Whether the plans are used often enough to keep them. True until there are enough misses to tell."""
+        if self._misses < MISSES_PER_REVIEW:
+            return True
+        passes = self._misses <= MISSES_PER_HIT_MAX * self.hits
+        self._misses = self.hits = 0
+        return passes
 
     def _resize(self, size: int) -> None:
         self._memory.used += _shared_part(size) - _shared_part(self._size)

@@ -1,6 +1,7 @@
 """A read that its connection has sent before is served from a plan, with all checks of its handler. Time is virtual."""
 
 import asyncio
+import itertools
 import tracemalloc
 from functools import partial
 from unittest.mock import patch
@@ -209,26 +210,44 @@ async def test_ever_new_requests_take_bounded_memory_and_leave_other_connections
     assert server.config.plan_memory.used == 0
 
 
-@pytest.mark.parametrize(("count", "served_min"), [(10, 10), (20, 5), (60, 5)])
+async def served_from_plans(server, connection, requests):
+    served = 0
+    for request in requests:
+        cycle = connection.cycle
+        await server.send(connection, request)
+        served += connection.cycle is cycle
+    return served
+
+
+@pytest.mark.parametrize(("repeats", "others", "keeps_plans"), [(3, 1, True), (1, 1, True), (1, 4, False)])
+@virtual
+async def test_a_full_connection_keeps_its_plans_only_if_they_serve_enough(repeats, others, keeps_plans):
+    server = Server(consul=True)
+    served = partial(served_from_plans, server, await server.connect(LOOKUP, "a"))
+    new_reads = (get(f"/v1/kv/key{number}") for number in itertools.count())
+
+    # About 35 plans fit. The repeats come too often for the first evictions to reach their plan.
+    with patch.object(plans, "CONNECTION_BYTES_MAX", 190_000), patch.object(plans, "SKIPS_AFTER_REVIEW", 300):
+        await served(itertools.islice(new_reads, 10))
+        for _ in range(2 * plans.MISSES_PER_REVIEW // others):
+            await served([get("/v1/kv/common")] * repeats + list(itertools.islice(new_reads, others)))
+        assert await served([get("/v1/kv/common")]) == keeps_plans
+        await served([get("/v1/kv/common")] * plans.SKIPS_AFTER_REVIEW)
+        assert await served([get("/v1/kv/common")]) == 1
+    await server.close()
+
+
+@pytest.mark.parametrize(("count", "served_min"), [(10, 10), (20, 5), (30, 5)])
 @virtual
 async def test_a_connection_with_more_requests_than_room_still_serves_some_and_follows_a_change(count, served_min):
     server = Server(consul=True)
-    connection = await server.connect(LOOKUP, "a")
-
-    async def served_from_plans(requests):
-        served = 0
-        for request in requests:
-            cycle = connection.cycle
-            await server.send(connection, request)
-            served += connection.cycle is cycle
-        return served
-
+    served = partial(served_from_plans, server, await server.connect(LOOKUP, "a"))
     with patch.object(plans, "CONNECTION_BYTES_MAX", 70_000):  # about 13 plans
         requests = [get(f"/v1/kv/key{number}") for number in range(count)]
-        await served_from_plans(requests)
-        assert await served_from_plans(requests) >= served_min
-        await served_from_plans([get("/v1/kv/other")] * (plans.SKIPS_AFTER_EVICTION + 1))
-        assert await served_from_plans([get("/v1/kv/other")]) == 1
+        await served(requests)
+        assert await served(requests) >= served_min
+        await served([get("/v1/kv/other")] * (plans.SKIPS_AFTER_EVICTION + 1))
+        assert await served([get("/v1/kv/other")]) == 1
     await server.close()
 
 
