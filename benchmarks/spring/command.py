@@ -49,14 +49,14 @@ from tools.releases import Release, releases
 
 NAME = "spring"
 APPLICATIONS = {
-    "consul-watch": 2_000,
-    "consul-defaults": 1_500,
-    "consul-lean": 1_500,
-    "consul-recipe": 600,
-    "eureka-defaults": 8_000,
-    "eureka-recipe": 2_000,
+    "consul-watch": 700,
+    "consul-defaults": 500,
+    "consul-lean": 1_000,
+    "consul-recipe": 200,
+    "eureka-defaults": 4_000,
+    "eureka-recipe": 700,
 }
-"""About what two cores, and 20,000 open files, carry beside the slowest of the three registries."""
+"""About what two slow cores carry beside the slowest of the three registries."""
 HTTP_CHECKED = [f"consul-{name}" for name, profile in PROFILES.items() if profile.check == "http"]
 SYSTEMS = ("checkout", "release", "real")
 ARRIVALS_PER_S = {"consul": 100, "eureka": 300}
@@ -68,7 +68,7 @@ SETTLE_S_MAX = 480
 @click.option("--only", default="", help="Measure only the estates that have this text in their name.")
 @click.option("--system", "systems", type=click.Choice(SYSTEMS), multiple=True, help="Repeatable. [default: all]")
 @click.option("--against", type=click.Choice([each.version for each in releases()]), default="0.8.0", show_default=True)
-@click.option("--applications", type=click.IntRange(10, 60_000), help="[default: 600 to 8,000, by estate]")
+@click.option("--applications", type=click.IntRange(10, 60_000), help="[default: 200 to 4,000, by estate]")
 @click.option("--seconds", type=click.IntRange(1, 150), default=20, show_default=True, help="Of each period.")
 @click.option("--warm-up", type=click.IntRange(0, 600), default=12, show_default=True, help="Seconds at full load.")
 @click.option("--changes", type=click.IntRange(1, 100), default=1, show_default=True, help="Per second of the deploy.")

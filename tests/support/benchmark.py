@@ -13,7 +13,8 @@ import msgspec
 from benchmarks.scratch import RESULTS
 
 ROOT = Path(__file__).parents[2]
-DEADLINE_S = 150.0
+DEADLINE_S = 600.0
+"""Starting three Eureka servers can take minutes on a busy machine."""
 
 T = TypeVar("T")
 
