@@ -32,9 +32,9 @@ A proxy's connection may cycle through more requests than it has room for. If ea
 evicted before its first use, and making it costs a third of a lookup. The pause keeps most plans for long enough to be
 used, and still lets them follow a change of the requests.
 """
-MISSES_PER_REVIEW: Final = 100
-"""A full connection compares its hits and misses once this many requests have needed their handlers."""
-MISSES_PER_HIT_MAX: Final = 2
+EVICTIONS_PER_REVIEW: Final = 10
+HITS_PER_REVIEW_MIN: Final = EVICTIONS_PER_REVIEW * SKIPS_AFTER_EVICTION // 2
+"""During that many evictions and their pauses, plans must serve about a third of the requests."""
 SKIPS_AFTER_REVIEW: Final = 5_000
 """A connection with too few hits loses its plans, and gets none for this many requests.
 
@@ -86,8 +86,8 @@ class ConnectionPlans:
     """The plans of one connection, and what the application needs to know about its latest request."""
 
     __slots__ = (
+        "_evictions",
         "_memory",
-        "_misses",
         "_size",
         "_skips",
         "by_request",
@@ -104,9 +104,9 @@ class ConnectionPlans:
         self._memory = memory
         self._size = 0
         self._skips = 0
-        self._misses = 0
+        self._evictions = 0
         self.hits = 0
-        """How many repeats were passed to their plans since the last review."""
+        """How many repeats were passed to their plans since the current review began."""
         self.by_request: dict[bytes, Plan] = {}
         """The oldest first."""
         self.request = b""
@@ -128,9 +128,7 @@ class ConnectionPlans:
         self.is_first = is_first
 
     def skips_request(self) -> bool:
-        """Whether the latest request is to get no plan, because of a lack of room. Ask once for each request."""
-        if self.by_request:
-            self._misses += 1
+        """Whether the latest request is to get no plan, because of a recent eviction. Ask once for each request."""
         if not self._skips:
             return False
         self._skips -= 1
@@ -168,12 +166,17 @@ class ConnectionPlans:
         self._resize(0)
 
     def _passes_review(self) -> bool:
-        """Whether the plans are used often enough to keep them. True until there are enough misses to tell."""
-        if self._misses < MISSES_PER_REVIEW:
+        """Count an eviction, and return False if it ends a review during which the plans were used too rarely.
+
+        A review begins with an eviction, because no connection has many hits while it first fills its room.
+        """
+        if self._evictions == 0:
+            self.hits = 0
+        self._evictions += 1
+        if self._evictions <= EVICTIONS_PER_REVIEW:
             return True
-        passes = self._misses <= MISSES_PER_HIT_MAX * self.hits
-        self._misses = self.hits = 0
-        return passes
+        self._evictions = 0
+        return self.hits >= HITS_PER_REVIEW_MIN
 
     def _resize(self, size: int) -> None:
         self._memory.used += _shared_part(size) - _shared_part(self._size)

@@ -219,25 +219,22 @@ async def served_from_plans(server, connection, requests):
     return served
 
 
-@pytest.mark.parametrize(("repeats", "others", "keeps_plans"), [(3, 1, True), (1, 1, True), (1, 4, False)])
+@pytest.mark.parametrize(("count", "keeps_plans"), [(130, True), (220, True), (600, False)])
 @virtual
-async def test_a_full_connection_keeps_its_plans_only_if_they_serve_enough(repeats, others, keeps_plans):
+async def test_a_full_connection_keeps_its_plans_only_if_they_serve_enough(count, keeps_plans):
     server = Server(consul=True)
     served = partial(served_from_plans, server, await server.connect(LOOKUP, "a"))
-    new_reads = (get(f"/v1/kv/key{number}") for number in itertools.count())
-
-    # About 35 plans fit. The repeats come too often for the first evictions to reach their plan.
-    with patch.object(plans, "CONNECTION_BYTES_MAX", 190_000), patch.object(plans, "SKIPS_AFTER_REVIEW", 300):
-        await served(itertools.islice(new_reads, 10))
-        for _ in range(2 * plans.MISSES_PER_REVIEW // others):
-            await served([get("/v1/kv/common")] * repeats + list(itertools.islice(new_reads, others)))
-        assert await served([get("/v1/kv/common")]) == keeps_plans
-        await served([get("/v1/kv/common")] * plans.SKIPS_AFTER_REVIEW)
-        assert await served([get("/v1/kv/common")]) == 1
+    requests = [get(f"/v1/kv/key{number}") for number in range(count)]
+    # About 110 plans fit. The first round has no hit, whatever the number of requests.
+    with patch.object(plans, "CONNECTION_BYTES_MAX", 600_000), patch.object(plans, "SKIPS_AFTER_REVIEW", 1_000):
+        await served(itertools.islice(itertools.cycle(requests), 800))
+        assert (await served(requests) > 0) == keeps_plans
+        await served([get("/v1/kv/other")] * plans.SKIPS_AFTER_REVIEW)
+        assert await served([get("/v1/kv/other")]) == 1
     await server.close()
 
 
-@pytest.mark.parametrize(("count", "served_min"), [(10, 10), (20, 5), (30, 5)])
+@pytest.mark.parametrize(("count", "served_min"), [(10, 10), (20, 5), (60, 5)])
 @virtual
 async def test_a_connection_with_more_requests_than_room_still_serves_some_and_follows_a_change(count, served_min):
     server = Server(consul=True)
