@@ -253,8 +253,8 @@ class Access(Part):
         self.key_grants: dict[str, int] = {}
         """By token id, the revision at which the token last gained key prefixes. A token without an entry counts as 0.
 
-        Read permission does not extend to the values that keys had before that revision. Replacing a token, or changing
-        which JWTs it matches, counts as a gain, but a rotation does not.
+        Read permission does not extend to the values that keys had before that revision. Replacing a token, changing
+        its issuer, and removing or changing a claim count as gains. Adding a claim and rotating the secret do not.
         """
 
     def execute(self, command: PutToken | DeleteToken | UseTokens, state: State) -> Configured | Refused:

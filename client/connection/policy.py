@@ -15,9 +15,10 @@ from artemis.errors import InvalidInput
 class RetryPolicy:
     """Limits of one call. With the defaults a call outlasts an election (about 2 s) and ends within 5 s.
 
-    The client tries another node after a failed connection, a timeout, HTTP 5xx, ``service-unavailable`` or a refused
-    token. It honours ``Retry-After`` for up to 30 s. All its calls share a retry budget of 20% of the calls plus one
-    retry per second, with bursts of 20, so that clients do not make an outage worse.
+    The client tries another node after a failed connection, a timeout, a refused token, HTTP 408, 425, 429 or 5xx, or
+    an error code such as ``service-unavailable`` or ``rate-limited``. It honours a ``Retry-After`` of up to 30 s, and
+    adds up to 50% of jitter. All its calls share a retry budget of 20% of the calls plus one retry per second, with
+    bursts of 20, so that clients do not make an outage worse.
 
     Raises ``InvalidInput`` if a value is not a positive number.
     """

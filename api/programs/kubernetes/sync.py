@@ -1,8 +1,8 @@
 """Runs the import and the export in one event loop, while this replica holds the lock.
 
 Syncs share a lock if they have the same cluster and export namespace or, without an export, the same import namespaces.
-The lock expires after 10 s, or a third of the leases' TTL if that is less. Artemis refuses the writes of a replica that
-has lost it; a late write to Kubernetes is repaired by the successor.
+The lock's TTL is a third of the leases' TTL, but between 2 and 10 s. Artemis refuses the writes of a replica that has
+lost it; a late write to Kubernetes is repaired by the successor.
 """
 
 from __future__ import annotations

@@ -9,7 +9,8 @@ is divided among them. Loopback addresses for the member's own name are served o
 The responding member also resolves the names of imported instances, so such a name within the zone must include its
 region.
 
-A name that keeps no address is served as an SRV target, and as a CNAME only if no instance has an IP address.
+A name without an address is omitted if it is within the zone. Any other is served as an SRV target, and as a CNAME only
+if no instance has an IP address. If no instance has an address and a lookup has no result, the response is SERVFAIL.
 """
 
 from __future__ import annotations

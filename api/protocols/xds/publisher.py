@@ -1,7 +1,8 @@
 """Runs in the node, and sends the xDS process the endpoints of the resource names that its streams subscribe to.
 
-gRPC ignores the weights of endpoints, so there is one weighted locality for each combination of region, zone, group and
-instance weight. Instances with the same address and port become one endpoint, with the sum of their weights.
+gRPC ignores the weights of endpoints, so it gets one weighted locality for each combination of region, zone, group and
+instance weight. Envoy gets one for each region and zone. Instances with the same address and port become one endpoint,
+with the sum of their weights.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ A thread writes the lines, so a slow disk delays no request. When the backlog ex
 cannot be written, the setting ``audit_full`` decides: ``drop`` discards and counts lines; ``refuse`` keeps them,
 retries and rejects further changes in the meantime.
 
-A line for removed Consul nodes has the number of instances of each in ``removed_nodes``, and names up to 100. If a
+A line for removed Consul nodes counts the instances of each in ``removed_nodes``, and names up to 100 instances. If a
 write fails before its target is known, the line has the path (``resource``) or id (``consul_id``) of the request. If
 the file was renamed and no new one can be created, lines keep going to the renamed file. Lines that still cannot be
 written at shutdown go to the node's log.

@@ -57,7 +57,7 @@ antiAffinity: required  # each member on a machine of its own; "preferred" for a
 nodeSelector: {}
 tolerations: []
 podAnnotations: {}
-podLabels: {}  # of the members and the sync
+podLabels: {}  # of the members and the sync; not app.kubernetes.io/name, or a label that Kubernetes sets
 priorityClassName: ""  # of the members and the sync
 # Of the members, for example over zones: see docs/kubernetes.md. The default labelSelector selects the members.
 topologySpreadConstraints: []

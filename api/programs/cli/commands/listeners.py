@@ -21,7 +21,11 @@ Row = Mapping[str, Any]
 
 @click.command(cls=CliCommand, short_help="List the clients that watch or read services.")
 @click.argument("service", default="", shell_complete=service_names)
-@click.option("--all-members", is_flag=True, help="List the clients of all members.")
+@click.option(
+    "--all-members",
+    is_flag=True,
+    help="List the clients of all members, also without a quorum. Each has 2 s to respond, with up to 128 KiB.",
+)
 @click.option(
     "--readers",
     is_flag=True,

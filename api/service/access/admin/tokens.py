@@ -1,7 +1,8 @@
 """Creates, updates, rotates and deletes access tokens.
 
 If the response to a creation is lost, a retry with the same request id within ten minutes gives the token a new secret.
-A rotation makes all earlier secrets expire within the overlap, so it is safe to repeat too.
+A rotation makes all earlier secrets expire within the overlap, so it is safe to retry too. It is refused if more
+than ``FORMER_SECRETS_MAX`` of them would stay valid.
 """
 
 from __future__ import annotations
