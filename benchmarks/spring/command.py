@@ -111,8 +111,8 @@ def main(
     report = SpringReport(about=about, options=options, rows=rows)
     print(as_text(report) if as_json else report.table())
     if write:
-        if any(row.is_overloaded for row in rows):
-            raise click.ClickException("not stored, because a registry did not serve the whole load")
+        if any(row.is_overloaded and row.registry == "Artemis" for row in rows):
+            raise click.ClickException("not stored, because Artemis did not serve the whole load")
         store(NAME, report)
         PAGE.write_text(report.in_page(PAGE.read_text("utf-8")), "utf-8")
 

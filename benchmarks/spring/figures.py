@@ -112,11 +112,14 @@ class SpringReport(msgspec.Struct, frozen=True, kw_only=True):
 def _sizing_row(rows: Sequence[Row]) -> str:
     ours, *others = rows
     rest, deploy = (1000 * period.cpu_percent / ours.applications for period in (ours.rest, ours.deploy))
-    ratios = [
-        f"{ours.rest.cpu_percent / other.rest.cpu_percent:.2f} / "
-        f"{ours.deploy.cpu_percent / other.deploy.cpu_percent:.2f}"
-        for other in others
-    ]
+    ratios = [_ratios(ours, other) for other in others]
     capacity = float(f"{1000 * USABLE_PERCENT / max(rest, deploy):.2g}")
     cells = LABELS[ours.estate], f"{ours.applications:,}", f"{rest:.1f}", f"{deploy:.1f}", *ratios, f"{capacity:,.0f}"
     return f"| {' | '.join(cells)} |"
+
+
+def _ratios(ours: Row, other: Row) -> str:
+    if other.is_overloaded:
+        return "none: it fell behind"
+    at_rest = ours.rest.cpu_percent / other.rest.cpu_percent
+    return f"{at_rest:.2f} / {ours.deploy.cpu_percent / other.deploy.cpu_percent:.2f}"
