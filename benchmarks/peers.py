@@ -54,6 +54,12 @@ OPERATIONS: Mapping[str, Callable[[System], Workload | None]] = {
     "heartbeat of one": lambda system: system.heartbeat(),
     f"heartbeats, {BATCH} a request": lambda system: system.heartbeats(),
 }
+SUMMARIZED = {
+    "register one": "register one instance",
+    "look up 10, linearizable": "linearizable lookup of 10 instances",
+    "heartbeat of one": "a single heartbeat, at saturation",
+}
+"""The operations whose CPU time the manual shows in its summary, with their labels there."""
 CPU_AT = 32
 """The connection count for which CPU time is reported."""
 START = "start to ready, s"
@@ -132,6 +138,11 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
         table = [f"| {' | '.join(line)} |" for line in lines]
         return "\n".join([textwrap.fill(self.about, 120), "", *table, *self.failed])
 
+    def in_page(self, page: str) -> str:
+        """``page`` with the rows that its summary lacks. Raises ``ValueError`` if it has no markers."""
+        rows = [row for row in self.rows if row.name not in map(cpu_row, SUMMARIZED)]
+        return between(page, BEGIN, END, f"{msgspec.structs.replace(self, rows=rows).table()}\n")
+
 
 @click.command()
 @click.option("--only", default="", help="Measure only what has this text in its name.")
@@ -165,7 +176,7 @@ def main(
     comparison = measure(options)
     if write and not comparison.failed:
         store(NAME, comparison)
-        PAGE.write_text(between(PAGE.read_text("utf-8"), BEGIN, END, f"{comparison.table()}\n"), "utf-8")
+        PAGE.write_text(comparison.in_page(PAGE.read_text("utf-8")), "utf-8")
     print(as_text(comparison) if as_json else comparison.table())
     if comparison.failed:
         sys.exit(1)

@@ -32,12 +32,6 @@ END = "<!-- end of the summary -->\n"
 TITLE = "CPU time of Artemis, relative to the other system (lower is better)"
 MICROSECONDS = "µs"
 PERCENT = "% of a core"
-ETCD_OPERATIONS = {
-    "register one": "register one instance",
-    "look up 10, linearizable": "linearizable lookup of 10 instances",
-    "heartbeat of one": "a single heartbeat, at saturation",
-}
-"""The labels of the operations of ``peers`` that the summary shows."""
 
 T = TypeVar("T")
 
@@ -116,7 +110,7 @@ def _etcd(comparison: peers.Comparison) -> Iterator[Line]:
     """Prefers etcd's gRPC API, which is measured only with h2load. Its HTTP gateway costs more."""
     etcd, note = (EtcdGrpc.name, "") if EtcdGrpc.name in comparison.versions else (Etcd.name, ", etcd by HTTP")
     rows = {row.name: row.values for row in comparison.rows}
-    for operation, label in ETCD_OPERATIONS.items():
+    for operation, label in peers.SUMMARIZED.items():
         values = rows.get(peers.cpu_row(operation), {})
         if not values.keys() >= {Artemis.name, etcd}:
             raise BenchmarkError(f"{peers.NAME}.json lacks '{operation}' for {Artemis.name} or {etcd}")

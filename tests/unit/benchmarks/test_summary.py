@@ -41,7 +41,7 @@ def results(tmp_path: Path) -> Path:
         "peers": peers.Comparison(
             about=ABOUT,
             versions=dict.fromkeys(costs, "3.0"),
-            rows=[peers.Row(name=peers.cpu_row(name), values=costs, limited=[]) for name in summary.ETCD_OPERATIONS],
+            rows=[peers.Row(name=peers.cpu_row(name), values=costs, limited=[]) for name in peers.SUMMARIZED],
             failed=[],
         ),
         "fleet": FleetReport(about=ABOUT, figures={1_000: {STEADY_CPU: {"Artemis": [30], "etcd 3.0": [40]}}}),
@@ -55,6 +55,7 @@ def results(tmp_path: Path) -> Path:
 def test_the_manual_shows_the_stored_results() -> None:
     stored, page = summary.load(MEASURED), peers.PAGE.read_text("utf-8")
     assert stored.in_page(page) == page, "run python -m benchmarks summary"
+    assert msgspec.json.decode((MEASURED / "peers.json").read_bytes(), type=peers.Comparison).in_page(page) == page
     assert stored.svg() == summary.CHART.read_text("utf-8"), "run python -m benchmarks summary"
 
 
