@@ -120,6 +120,6 @@ def _sizing_row(rows: Sequence[Row]) -> str:
 
 def _ratios(ours: Row, other: Row) -> str:
     if other.is_overloaded:
-        return "none: it fell behind"
+        return f"none: {other.registry} fell behind"
     at_rest = ours.rest.cpu_percent / other.rest.cpu_percent
     return f"{at_rest:.2f} / {ours.deploy.cpu_percent / other.deploy.cpu_percent:.2f}"
