@@ -77,13 +77,18 @@ class Machine(ExitStack):
     def leave_free(self, free_bytes):
         """Resize the other file, as far as that can leave ``free_bytes`` free."""
         with self.other_file.open("ab", buffering=0) as file:
-            for _ in range(10):  # the member may take a page in between
+            for _ in range(100):  # the member may take a page in between
                 with suppress(OSError):
-                    size_bytes = self.other_file.stat().st_size + shutil.disk_usage(self.volume).free - free_bytes
+                    size_bytes = self.other_bytes() + shutil.disk_usage(self.volume).free - free_bytes
                     file.truncate(max(0, size_bytes))
                     if size_bytes > 0:
                         os.posix_fallocate(file.fileno(), 0, size_bytes)
                     return
+        raise AssertionError(f"could not leave {free_bytes} bytes free")
+
+    def other_bytes(self):
+        """The allocated size of the other file, which is sparse after a failed allocation."""
+        return self.other_file.stat().st_blocks * 512 if self.other_file.exists() else 0
 
     def has_room_without_history(self):
         """Whether the log could copy its segment, as it does to start or to recover, and then take some writes."""
@@ -91,8 +96,7 @@ class Machine(ExitStack):
         return self.cluster_bytes() - self.used_bytes("journal-*") >= needed_bytes
 
     def cluster_bytes(self):
-        other_bytes = self.other_file.stat().st_blocks * 512 if self.other_file.exists() else 0
-        return shutil.disk_usage(self.volume).total - other_bytes
+        return shutil.disk_usage(self.volume).total - self.other_bytes()
 
     def open_reader(self):
         """Like ``sqlite3 -readonly`` in a pager. Returns whether it could read."""
