@@ -106,7 +106,7 @@ test-rest: $(INSTALLED)  ## test-slow and test-tools in one run, which is faster
 
 # The client, real processes, and the code that is closest to asyncio, ssl, the garbage collector and the recursion limit.
 INTERPRETER_TESTS := tests/cluster tests/unit/client tests/unit/consensus $(addprefix tests/unit/api/,http server node/workers) \
-	$(addprefix tests/contract/,golden test_bounded_work.py test_http_reading.py test_http_transport.py) \
+	tests/contract/golden $(addprefix tests/contract/common/,test_bounded_work.py test_http_reading.py test_http_transport.py) \
 	$(addprefix tests/unit/project/,test_extras.py test_python_versions.py)
 
 test-interpreter:  ## the part of make test that depends most on the version of Python

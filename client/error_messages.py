@@ -4,7 +4,7 @@ Nodes name the field of an invalid request in the header ``x-artemis-invalid-fie
 where that header is missing: in responses of the Java and Rust servers, and for the failed items of a batch, whose
 format the Java SDK dictates.
 
-Released clients match the same wording, so nodes must keep it. ``tests/contract/test_error_reasons.py`` pins it.
+Released clients match the same wording, so nodes must keep it. ``tests/contract/common/test_error_reasons.py`` pins it.
 """
 
 from __future__ import annotations

@@ -20,30 +20,30 @@ REPEATED = (
     # Routes with ``fast=True``, and WebSockets
     "test_consul_agent.py::*",
     "test_consul_catalog.py::*",
-    "test_http_discovery.py::*",
-    "test_http_keys.py::*",
-    "test_http_locks.py::*",
-    "test_http_reads.py::*",
-    "test_http_registry_*",
-    "test_http_rust_camel.py::*",
-    "test_http_views.py::*",
+    "test_discovery.py::*",
+    "test_keys.py::*",
+    "test_locks.py::*",
+    "test_read_levels.py::*",
+    "test_registry_*",
+    "test_rust_camel.py::*",
+    "test_views.py::*",
     "test_watch_*",
     "test_ws_*",
     # What the middleware and the dispatcher do for those routes
     "test_declared_writes.py::*",
-    "test_http_*access.py::*",
-    "test_http_audit.py::*",
-    "test_http_browsers.py::*",
+    "test_*access.py::*",
+    "test_audit.py::*",
+    "test_browsers.py::*",
     "test_http_compression.py::*",
-    "test_http_conditions.py::*",
+    "test_conditions.py::*",
     "test_http_connections.py::*",
     "test_http_options.py::*",
-    "test_http_rate_limits.py::*",
+    "test_rate_limits.py::*",
     "test_http_routing.py::*",
     "test_http_transport.py::*",
     "test_revocation.py::*",
 )
-REPEATED_IN_MAKE_TEST = ("test_http_registry_snake.py", "test_http_routing.py")
+REPEATED_IN_MAKE_TEST = ("test_registry_snake.py", "test_http_routing.py")
 WITH_PLANS = (
     "test_golden.py::test_the_answer_is_the_one_in_the_file",
     "test_canary_views.py::*",
@@ -51,14 +51,14 @@ WITH_PLANS = (
     "test_consul_keys.py::*",
     "test_consul_tokens.py::*",
     "test_drains.py::*",
-    "test_http_*access.py::*",
+    "test_*access.py::*",
     "test_http_compression.py::*",
-    "test_http_discovery.py::*",
-    "test_http_eureka.py::*",
-    "test_http_keys.py::*",
-    "test_http_protection.py::*",
-    "test_http_reads.py::*",
-    "test_http_views.py::*",
+    "test_discovery.py::*",
+    "test_eureka.py::*",
+    "test_keys.py::*",
+    "test_protection.py::*",
+    "test_read_levels.py::*",
+    "test_views.py::*",
     "test_imports_lookups.py::*",
     "test_imports_views.py::*",
     "test_jwts.py::*",
@@ -66,7 +66,7 @@ WITH_PLANS = (
     "test_read_limits.py::*",
     "test_token_changes.py::*",
 )
-WITH_PLANS_IN_MAKE_TEST = ("test_http_discovery.py",)
+WITH_PLANS_IN_MAKE_TEST = ("test_discovery.py",)
 
 
 def pytest_generate_tests(metafunc):

@@ -2,7 +2,7 @@
 
 ``derive`` copies the fields of such a type, and adds the public schema name and the stricter constraints for new
 clients. Lookup and watch responses are assembled from cached bytes and have no such types, so their schemas are
-declared here. ``tests/contract/test_openapi.py`` validates real responses against all schemas.
+declared here. ``tests/contract/common/test_openapi.py`` validates real responses against all schemas.
 """
 
 # mypy: disable-error-code="valid-type"

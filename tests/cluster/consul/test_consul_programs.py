@@ -98,7 +98,7 @@ def run_spring(estate, consul):
     return estate.network.run([*java, *(f"--{key}={each}" for key, each in settings.items())], variables)
 
 
-@pytest.mark.repetition(of="contract/test_consul_replayed_clients.py::test_two_nomad_clients_keep_their_services")
+@pytest.mark.repetition(of="contract/consul/test_consul_replayed_clients.py::test_two_nomad_clients_keep_their_services")
 @pytest.mark.needs("nomad", "haproxy")
 @pytest.mark.parametrize("route", ["directly", "behind-haproxy"])
 def test_nomad_deploys_a_job_from_two_hosts_and_applications_outlast_two_minutes_without_a_quorum(route, tmp_path):
@@ -189,7 +189,7 @@ def test_nomad_deploys_a_job_from_two_hosts_and_applications_outlast_two_minutes
 
 
 @pytest.mark.repetition(
-    of="contract/test_consul_replayed_clients.py::test_every_node_has_the_address_that_kiwi_requires"
+    of="contract/consul/test_consul_replayed_clients.py::test_every_node_has_the_address_that_kiwi_requires"
 )
 def test_kiwi_follows_a_pull_out_of_a_native_instance(tmp_path):
     with servers.artemis(tmp_path) as server, httpx.Client(base_url=f"http://{HOST}:{server.port}", timeout=30) as http:

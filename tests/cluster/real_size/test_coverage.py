@@ -22,7 +22,7 @@ INDEPENDENT_OF_SIZE = {
     "token create, token update, token rotate, token delete, issuer add, issuer remove, whoami": "uses one credential",
     "team set, team show, team delete": "uses one team",
     "host declare, host undeclare, host end-maintenance": "changes one node",
-    "host list": "tests/contract/test_consul_hosts.py lists more than one page holds",
+    "host list": "tests/contract/consul/test_consul_hosts.py lists more than one page holds",
     "region export, region unexport, region import, region remove": "changes one link",
     "failover set, failover unset": "changes one policy",
     "tls init, tls issue, tls revoke, config check, config print, config reload": "uses no data of the registry",

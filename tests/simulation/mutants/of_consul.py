@@ -15,8 +15,8 @@ from artemis.consul.part import ConsulNodes
 from artemis.state import RegistryState
 from tests.simulation.mutants.mutant import Named, mutant
 
-WRITES = "contract/test_consul_writes.py::"
-NODES = "contract/test_consul_nodes.py::"
+WRITES = "contract/consul/test_consul_writes.py::"
+NODES = "contract/consul/test_consul_nodes.py::"
 MODEL = Named("property/test_consul_model.py::test_instances_follow_their_nodes_on_every_member")
 REPEATED_CALL = Named(WRITES + "test_a_repeated_call_never_reaches_the_other_host")
 SCOPES = Named(NODES + "test_what_a_token_writes_to_a_node_affects_only_its_services")
