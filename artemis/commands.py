@@ -17,7 +17,7 @@ from artemis.errors import DataDamaged
 from artemis.parts import PARTS
 from artemis.transactions import Transaction
 
-LOG_FORMAT = 13
+LOG_FORMAT = 14
 """Newest format of log entries that this version reads and writes. ``formats`` has the history."""
 
 OLDEST_LOG_FORMAT = 1

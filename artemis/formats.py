@@ -173,3 +173,5 @@ WALL_TIMES: Final = 13
 AFFECTED_LOCKS: Final = 13
 """A change of an instance queues the locks that it can affect for review, not all locks of its service. Snapshots and
 digests contain that queue (``coordination.locks``)."""
+
+# Format 14, written by version 0.11.0.

@@ -12,9 +12,9 @@ from typing import Final
 from artemis.commands import LOG_FORMAT
 from artemis.errors import Unavailable
 
-PREVIOUS_RELEASE: Final = "0.9.0"
+PREVIOUS_RELEASE: Final = "0.10.0"
 """The only release that a hold may name, and with which this version can share a cluster."""
-PREVIOUS_FORMAT: Final = 12
+PREVIOUS_FORMAT: Final = 13
 """The log format of ``PREVIOUS_RELEASE``, and the oldest in which this version serves (``consensus.format_gate``)."""
 
 
@@ -29,7 +29,7 @@ def hold_for(log_format: int) -> str | None:
 
 
 def release_of(log_format: int) -> str:
-    """Name the release of a held format, such as "version 0.9.0"."""
+    """Name the release of a held format, such as "version 0.10.0"."""
     if version := hold_for(log_format):
         return f"version {version}"
     return f"a version with log format {log_format}"  # the hold of a member that runs another version

@@ -10,4 +10,4 @@ kind: Kustomization
 namespace: artemis
 resources: [services.yaml, members.yaml]
 images:
-  - {name: artemis, newName: registry.example/artemis, newTag: 0.10.0}
+  - {name: artemis, newName: registry.example/artemis, newTag: 0.11.0}

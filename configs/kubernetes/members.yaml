@@ -34,7 +34,7 @@ spec:
                 matchLabels: {app.kubernetes.io/name: artemis}
       containers:
         - name: artemis
-          image: "artemis:0.10.0"
+          image: "artemis:0.11.0"
           env:
             - name: ARTEMIS_NODE_ID
               valueFrom: {fieldRef: {fieldPath: metadata.name}}

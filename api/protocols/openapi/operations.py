@@ -705,7 +705,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             response_of(admin.Report, admin.Members),
             {
                 "node_id": "n1",
-                "version": "0.10.0",
+                "version": "0.11.0",
                 "ready": True,
                 "reasons": [],
                 "warnings": [],

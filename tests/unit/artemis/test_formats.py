@@ -42,7 +42,7 @@ from tests.simulation.harness.disk import SimDisk
 from tests.support.replica import Replica, frozen_bytes, instance, register
 
 GOLDEN = Path(__file__).with_name("formats.txt")
-RELEASED_FORMAT = 12
+RELEASED_FORMAT = 13
 """Log format of the newest release."""
 SINCE_4 = {Manage, SetRetention, PutToken, DeleteToken, UseTokens}
 FORMER_NAMES = {"Configure": "SetProtection", "Limit": "SetQuota", "Retain": "SetRetention"}
@@ -163,26 +163,6 @@ def test_a_released_log_gives_the_digest_and_snapshot_that_its_release_gave(numb
     golden, registry = stored(), filled(number)
     assert registry.state_digest().to_bytes(8) == golden["log", number, "digest"]
     assert frozen_bytes(registry) == golden["snapshot", number, "state"]
-
-
-def test_the_previous_release_reads_the_linger_of_a_forward() -> None:
-    class Released(msgspec.Struct, array_like=True, tag=12):
-        term: int
-        incarnation: int
-        proposals: tuple[tuple[int, bytes], ...]
-        linger_ms: int = 0
-
-    data = messages.encode(messages.Forward(1, 2, ((3, b"x"),), 15))
-    assert msgspec.msgpack.decode(data, type=Released) == Released(1, 2, ((3, b"x"),), 15)
-    assert messages.decode(msgspec.msgpack.encode(Released(1, 2, ()))) == messages.Forward(1, 2, ())
-
-
-def test_a_digest_of_the_previous_release_lacks_the_settings() -> None:
-    fields = messages.StateDigest.__struct_fields__[:-1]
-    released = msgspec.defstruct("Released", fields, array_like=True, tag=20)
-    data = messages.encode(messages.StateDigest(1, 2, 12, settings={"protection": False}))
-    read_by_release = msgspec.msgpack.decode(data, type=released)
-    assert messages.decode(msgspec.msgpack.encode(read_by_release)) == messages.StateDigest(1, 2, 12)
 
 
 def test_backups_of_all_formats_are_restored() -> None:

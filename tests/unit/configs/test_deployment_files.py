@@ -47,7 +47,7 @@ def assert_they_find_each_other(members: list[Config], hosts: list[str]) -> None
         assert config.data_dir.is_relative_to("/data")
 
 
-@pytest.mark.parametrize("hold", ["", "0.9.0"])
+@pytest.mark.parametrize("hold", ["", "0.10.0"])
 def test_the_members_of_the_compose_file_find_each_other(hold) -> None:
     (project,) = documents("compose.yml")
     services = project["services"]

@@ -51,7 +51,7 @@ def test_every_setting_has_a_flag_that_reaches_the_node(started: list[Config], t
         "consul_trusted_proxies": "10.0.0.0/8",
         "consul_remove_after_ms": "60001",
         "consul_node_meta": "rack=007",
-        "upgrade_hold": "0.9.0",
+        "upgrade_hold": "0.10.0",
         "cluster_name": "other",
         "secret_file": str(tmp_path / "secret"),
         "insecure": True,
