@@ -276,10 +276,8 @@ def secret_warnings(config: Config, secrets: Sequence[bytes]) -> list[str]:
 
 
 def _invisible_part(secret: bytes) -> str | None:
-    if secret.startswith(codecs.BOM_UTF8):
+    if secret.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return "starts with a byte order mark"
-    if secret.count(0) * 3 > len(secret):
-        return "is UTF-16"
     try:
         text = secret.decode()
     except UnicodeDecodeError:

@@ -146,7 +146,8 @@ def test_java_properties_whose_keys_would_be_misread_are_refused_by_name(run, en
         (f"\t{SECRET}\n".encode(), "starts with white space"),
         (f"{SECRET}\r\n{SECRET}\r\n".encode(), "has Windows line endings"),
         (f"{SECRET}\n".encode("utf-8-sig"), "starts with a byte order mark"),
-        (f"{SECRET}\r\n".encode("utf-16"), "is UTF-16"),
+        (f"{SECRET}\r\n".encode("utf-16"), "starts with a byte order mark"),
+        (bytes([0, 200]) * 16, None),
     ],
 )
 def test_invisible_characters_in_a_secret_get_a_warning_and_stay_part_of_it(run, tmp_path, content, problem) -> None:
