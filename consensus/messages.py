@@ -144,7 +144,7 @@ class Forward(msgspec.Struct, frozen=True, array_like=True, tag=12):
     incarnation: int
     proposals: tuple[tuple[int, bytes], ...]
     linger_ms: int = 0
-    """How long the leader may wait for more proposals before it appends these. The previous release does not wait."""
+    """How long the leader may wait for more proposals before it appends these."""
 
 
 class ReadIndexRequest(msgspec.Struct, frozen=True, array_like=True, tag=13):
@@ -244,7 +244,7 @@ class StateDigest(msgspec.Struct, frozen=True, array_like=True, tag=20):
     """The members that the sender has not heard recently."""
     hold: UpgradeHold | None = None
     settings: dict[str, int | bool] | None = None
-    """The cluster-wide settings that the sender sets. None from version 0.9.0."""
+    """The cluster-wide settings that the sender sets."""
 
     @property
     def readable_format(self) -> int:

@@ -1,7 +1,7 @@
 """Compares the cluster-wide settings in effect with those that the members set.
 
 A member stores the values that it sets when it starts, and when a reload changes them, so the last one wins. Each
-member also tells the others what it sets, except one of version 0.9.0.
+member also tells the others what it sets.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from artemis.consensus.node import ConsensusNode
 POLL_S = 2.0
 
 MemberSettings = Mapping[str, Mapping[str, int] | None]
-"""What each member sets. None if that is unknown, because it is down or runs version 0.9.0."""
+"""What each member sets. None if that is unknown, because it is down."""
 
 
 def _values_by_member(key: str, members: MemberSettings) -> dict[str, int]:
@@ -44,7 +44,7 @@ def lost_settings(stored: Mapping[str, int], members: MemberSettings, node_id: s
     """The settings that ``node_id`` sets and no member contradicts, but that are not in effect.
 
     That happens if two members store different settings of one group at the same time, or if a member that has stored
-    another value no longer sets it, has left, or has been upgraded from 0.9.0, which also stores its defaults.
+    another value no longer sets it, or has left.
     """
     if None in members.values():
         return []

@@ -23,11 +23,6 @@ class WallClock:
         self._node = node
         self.now_ms = now_ms
 
-    @property
-    def knows_pauses(self) -> bool:
-        """Whether the state records the pauses of the lease clock, which it does from log format 13."""
-        return self._node.registry.wall_times.at_ms(0) is not None
-
     def past_ms(self, clock_ms: int) -> int:
         """The wall clock time of a past lease clock time, such as that of a renewal. Later pauses do not move it."""
         at_ms = self._node.registry.wall_times.at_ms(clock_ms)
@@ -41,9 +36,5 @@ class WallClock:
         """
         registry = self._node.registry
         if not registry.at_ms:  # snapshots and entries of the oldest format have no wall clock time
-            return self.next_offset_ms()
+            return self.now_ms() - registry.clock_ms
         return registry.at_ms - registry.clock_ms
-
-    def next_offset_ms(self) -> int:
-        """Estimate the offset of an entry that is appended now. The lease clock of an idle cluster stands still."""
-        return self.now_ms() - self._node.registry.clock_ms

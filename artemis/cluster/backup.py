@@ -2,7 +2,7 @@
 
 A backup consists of magic bytes with the format number, a 4-byte big-endian length and that many bytes of msgpack (the
 label), the snapshot, and 16 bytes of BLAKE2b over everything before. In format 2, the members follow the label in the
-same way. That format begins with log format 13, so that version 0.9.0 can restore the backups of a held upgrade.
+same way. That format begins with log format 13.
 
 A restored cluster must not be mistaken for the original cluster, which kept running after the backup. Clients have seen
 its later revisions, and one of its members may return with its data. So every counter continues far above the backup:

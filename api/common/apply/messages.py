@@ -73,6 +73,4 @@ class ApplyResult(Struct, kw_only=True):
     replayed: bool = False
     """Whether an earlier attempt with this request id was applied. ``changes`` then lists only the remaining
     changes."""
-    records_variables: bool = True
-    """Always true. Without it, the command of version 0.9.0 sends no ``ApplyRequest.variables``."""
     key_deletion: KeyDeletion | UnsetType = UNSET

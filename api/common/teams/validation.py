@@ -7,8 +7,7 @@ from collections.abc import Sequence
 from decimal import Decimal
 
 from artemis.api.common.coordination.limits import check_text
-from artemis.api.common.errors import StateConflict
-from artemis.api.common.text import share_text, shown
+from artemis.api.common.text import shown
 from artemis.errors import InvalidInput
 from artemis.model import canonical
 from artemis.teams.model import NO_TEAM, WHOLE, Team
@@ -58,22 +57,6 @@ def validated_team(
     if team.name != NO_TEAM and not team.name_count:
         raise InvalidInput("name", f"the team {shown(team.name)} must own at least one service or key prefix")
     return team
-
-
-def require_nothing_lost(former: Team, team: Team, names_share: bool) -> None:
-    """Raise ``StateConflict`` if a new definition omits services, keys or the share of the team."""
-    lost = [f"the services {shown(each + '*')}" for each in former.services if not each.startswith(team.services)]
-    for each in former.exact_services:
-        if each not in team.exact_services and not each.startswith(team.services):
-            lost.append(f"the service {shown(each)}")
-    lost += [f"the keys {shown(each + '*')}" for each in former.keys if not each.startswith(team.keys)]
-    if former.share is not None and not names_share:
-        lost.append(f"its share of {share_text(former.share)}")
-    if lost:
-        raise StateConflict(
-            f"team {team.name} exists, and would lose {', '.join(lost)}; repeat what it should keep, or replace its"
-            " whole definition with --force"
-        )
 
 
 def _validated_names(field: str, names: Sequence[str]) -> tuple[str, ...]:

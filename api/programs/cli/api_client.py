@@ -7,7 +7,7 @@ import os
 import random
 import threading
 import uuid
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, as_completed
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from artemis.api.common.errors import StateConflict
 from artemis.api.common.times import duration
 from artemis.api.programs.cli.options import options
 from artemis.api.programs.cli.output import EXIT_UNKNOWN, EXIT_USAGE, CommandError, hint, to_command_error, warn
@@ -360,30 +359,3 @@ def write(path: str, body: Mapping[str, object], request_id: str | None = None) 
             takes_id = "request_id" in click.get_current_context().params
             again = f"it with --request-id {request_id}" if takes_id else "the command, which is idempotent"
             raise CommandError(f"{to_command_error(exc).message}; to find out, repeat {again}", EXIT_UNKNOWN) from exc
-
-
-def write_guarded(
-    path: str,
-    body: Mapping[str, object],
-    request_id: str | None = None,
-    *,
-    force: bool,
-    check: Callable[[], None] | None = None,
-) -> Reply:
-    """Like ``write``, for a route that refuses harmful changes unless the request has ``force``.
-
-    Nodes of version 0.9.0 make any change, and refuse that field. They get the request without it, after ``check`` has
-    had the chance to raise in their place.
-    """
-    if force or check is not None:
-        try:
-            return write(path, {**body, "force": force}, request_id)
-        except ArtemisError as exc:
-            if exc.reason_code != "unknown-field":
-                raise
-    if check is not None and not force:
-        try:
-            check()
-        except StateConflict as exc:
-            raise CommandError(exc.message, code="http-409") from None
-    return write(path, body, request_id)

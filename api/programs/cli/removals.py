@@ -7,8 +7,7 @@ command continues without a definition. Without a terminal, nothing is read.
 A definition has neither a rule's staged weights nor a policy's reason. There is none for links to regions, or for what
 ``export`` leaves out.
 
-A node of version 0.9.0 does not export tokens and issuers. A replacement is reported only if there is a definition, and
-so only to a terminal.
+A replacement is reported only if there is a definition, and so only to a terminal.
 """
 
 from __future__ import annotations

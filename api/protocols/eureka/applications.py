@@ -99,7 +99,6 @@ class Applications:
         self._catalog = deps.layer.catalog
         self._views = views
         self.wire_format = wire_format
-        self._offset_ms: int | None = None
         self.lines = _encoder(self._lines)
         """Encodes the instances of a service, one per line."""
         self._codes = _encoder(self._status_codes)
@@ -119,17 +118,8 @@ class Applications:
         return self._lines(plain, table)
 
     def _line(self, shown: ListedInstance, action: Action | None = None) -> bytes:
-        return self.wire_format.instance(describe(shown, self._registered_ms(shown.record), action))
-
-    def _registered_ms(self, record: Record) -> int:
-        clock = self._deps.layer.clock
-        if clock.knows_pauses:
-            return clock.past_ms(record.granted_ms)
-        if self._offset_ms is None:
-            # Read the offset from lease clock to wall clock only once: it jitters, and equal states must encode
-            # equally.
-            self._offset_ms = clock.next_offset_ms()
-        return record.granted_ms + self._offset_ms
+        registered_ms = self._deps.layer.clock.past_ms(shown.record.granted_ms)
+        return self.wire_format.instance(describe(shown, registered_ms, action))
 
     def joined(self, before: bytes, batches: AsyncIterator[LineBatch], after: bytes) -> AsyncIterator[Piece]:
         return join_list(before, batches, self.wire_format.application, after, separator=self.wire_format.separator)

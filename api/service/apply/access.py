@@ -18,7 +18,6 @@ from artemis.access import issuers
 from artemis.access.tokens import TOKENS_MAX, ExtendedToken, PutExtendedToken
 from artemis.api.common.access.jwks import jwks_text
 from artemis.api.common.access.prefixes import looks_like_pattern, typed_prefix
-from artemis.api.common.access.refusals import require_claims_kept
 from artemis.api.common.apply.definitions import TOKEN_LISTS, Issuer, Secret, Token
 from artemis.api.common.apply.messages import FieldChange
 from artemis.api.common.apply.references import HIDDEN
@@ -26,6 +25,7 @@ from artemis.api.common.errors import Rejected
 from artemis.api.common.text import shown
 from artemis.api.common.times import iso_time
 from artemis.api.service.access.admin.issuers import IssuerService
+from artemis.api.service.access.admin.refusals import require_claims_kept
 from artemis.api.service.access.authenticator import Authenticator, digest_of
 from artemis.api.service.access.principal import Principal
 from artemis.api.service.apply.describing import Comparison, difference

@@ -17,7 +17,6 @@ from typing import Literal
 import msgspec
 from msgspec import UNSET, Struct
 
-from artemis import formats
 from artemis.access.tokens import PutToken
 from artemis.api.common.apply.definitions import OBJECTS_MAX, SECTIONS, Definition, label_of
 from artemis.api.common.apply.messages import ApplyRequest, ApplyResult, Change, FieldChange, KeyDeletion, Problem
@@ -68,7 +67,6 @@ _OBSOLETE_ORIGINS_MAX = 100
 """Most origins of deleted objects that one apply removes."""
 _TOKENS_PER_WORK = 20
 """Each write of a token copies the table of all tokens. Copying this many counts as one unit of work."""
-_NEEDS_UPGRADE = "tokens and issuers in files require that all members run 0.10.0 or later, without upgrade_hold"
 
 
 _Holders = tuple[str | None, frozenset[str] | None]
@@ -150,14 +148,6 @@ class _Plan:
         comparison = await self._planner.compare(definition, ref)
         self._check_size(comparison)
         self.result.warnings += [Problem(path, f"{label_of(ref)}: {text}") for text in comparison.warnings]
-        if ref.kind in ACCESS_KINDS and self._registry.log_format < formats.ACCESS_IN_SETS:
-            # Older members cannot record it in a set. Files that only repeat it, as an export does, still apply.
-            if comparison.step is not None:
-                raise Unavailable(f"cannot change {label_of(ref)}: {_NEEDS_UPGRADE}", definite=True)
-            if request.adopt:
-                self.result.warnings.append(Problem(path, f"{label_of(ref)} is not adopted: {_NEEDS_UPGRADE}"))
-            self.result.unchanged += 1
-            return
 
         step, owner = comparison.step, self._ownership.owners.get(ref)
         exists, is_own = version != ABSENT, owner == request.set

@@ -282,7 +282,7 @@ class Draft(Reading):
     def _is_repeat(self, item: CheckedRegistration, stored: Record) -> bool:
         registry = self._node.registry
         # The pending removal of a node would take the instance with it, unless that gets a new lease id.
-        if registry.log_format < RenewService.since_format or registry.consul_nodes.sweep.will_remove(stored):
+        if registry.consul_nodes.sweep.will_remove(stored):
             return False
         # Decoded, because the order of the entries in ``Meta`` has no meaning.
         if not stored.permanent or decode(item.foreign) != decode(stored.foreign):

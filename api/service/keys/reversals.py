@@ -195,7 +195,7 @@ class KeyReversalService:
         described: dict[str, object] = {"prefixes": [request.prefix[: limits.NAME_BYTES_MAX]]}
         call.describe = lambda: described
         self._keys.check_operation(call.principal, DeletePrefix(request.prefix))
-        # Without a condition, the fingerprint is the one that version 0.9.0 stores.
+        # Without a condition, the fingerprint must stay the one that is stored with earlier outcomes.
         fields = request[:3] if request.unchanged_since is None else request
         key = idempotency_key(call.request_id, ("restore-keys", *fields))
         command = RestoreKeys(request.prefix, 0)
@@ -209,9 +209,6 @@ class KeyReversalService:
                 described["to_revision"] = command.revision
                 # Planned here first, so that an impossible restore costs the other members nothing.
                 described |= _audit_fields(await self._plan_restore(call.principal, call.address, command))
-                if node.registry.log_format < command.since_format:
-                    # An unfinished upgrade must not block a restore, so the plan above is the only check until then.
-                    command = RestoreKeys(command.prefix, command.revision)
                 outcome = await commit(node, call, command, (KeysRestored, Refused), key)
         if isinstance(outcome, KeysRestored):
             has_changes = outcome.restored or outcome.deleted

@@ -8,8 +8,7 @@ from typing import Annotated, NamedTuple
 from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
-from artemis.api.common.errors import NotFound
-from artemis.api.common.teams.validation import require_nothing_lost
+from artemis.api.common.errors import NotFound, StateConflict
 from artemis.api.common.text import share_text, shown
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.principal import Principal
@@ -165,7 +164,7 @@ class TeamService:
                 stored = replace(former, share=team.share)
             call.describe = lambda: _audit_details(stored)
             if former is not None and not force and earlier_result(self._node, key) is None:
-                require_nothing_lost(former, stored, names_share)
+                _require_nothing_lost(former, stored, names_share)
             transaction = optimistic([EditTeams((stored,))], [ObjectIs(ref, version_of(ref, registry))])
             return TeamChange(existed(await commit(self._node, call, transaction, Transacted, key)), stored, former)
 
@@ -189,3 +188,19 @@ def _audit_details(team: Team) -> dict[str, object]:
         "keys": team.keys,
         "share": None if team.share is None else share_text(team.share),
     }
+
+
+def _require_nothing_lost(former: Team, team: Team, names_share: bool) -> None:
+    """Raise ``StateConflict`` if a new definition omits services, keys or the share of the team."""
+    lost = [f"the services {shown(each + '*')}" for each in former.services if not each.startswith(team.services)]
+    for each in former.exact_services:
+        if each not in team.exact_services and not each.startswith(team.services):
+            lost.append(f"the service {shown(each)}")
+    lost += [f"the keys {shown(each + '*')}" for each in former.keys if not each.startswith(team.keys)]
+    if former.share is not None and not names_share:
+        lost.append(f"its share of {share_text(former.share)}")
+    if lost:
+        raise StateConflict(
+            f"team {team.name} exists, and would lose {', '.join(lost)}; repeat what it should keep, or replace its"
+            " whole definition with --force"
+        )

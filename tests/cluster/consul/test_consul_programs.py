@@ -98,7 +98,9 @@ def run_spring(estate, consul):
     return estate.network.run([*java, *(f"--{key}={each}" for key, each in settings.items())], variables)
 
 
-@pytest.mark.repetition(of="contract/consul/test_consul_replayed_clients.py::test_two_nomad_clients_keep_their_services")
+@pytest.mark.repetition(
+    of="contract/consul/test_consul_replayed_clients.py::test_two_nomad_clients_keep_their_services"
+)
 @pytest.mark.needs("nomad", "haproxy")
 @pytest.mark.parametrize("route", ["directly", "behind-haproxy"])
 def test_nomad_deploys_a_job_from_two_hosts_and_applications_outlast_two_minutes_without_a_quorum(route, tmp_path):

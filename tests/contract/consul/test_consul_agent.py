@@ -10,7 +10,7 @@ import pytest
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.consul import reading
-from artemis.consul.model import DeleteNode, RenewService
+from artemis.consul.model import DeleteNode
 from artemis.consul.sweep import NodeSweep
 from artemis.transactions import Transaction
 from jepsen_lite.waiting import until_async
@@ -112,18 +112,6 @@ def test_an_identical_registration_restarts_the_ttl(api, a, cluster):
     a.register()
     assert addresses(api) == []
     assert cluster["n1"].registry.state_digest() == cluster["n2"].registry.state_digest()
-
-
-def test_an_identical_registration_is_a_renewal_only_from_its_format():
-    cluster = LoopbackCluster("n1", log_format=RenewService.since_format - 1)
-    a = Host(Api(cluster["n1"], SETTINGS), A)
-    revisions = []
-    for log_format in (cluster.log_format, cluster.log_format, RenewService.since_format):
-        cluster.log_format = log_format
-        cluster.advance(1)
-        a.register().raise_for_status()
-        revisions.append(cluster["n1"].registry.revision)
-    assert revisions[0] < revisions[1] == revisions[2]
 
 
 def test_an_identical_registration_outlasts_the_pending_removal_of_its_node(api, a, cluster, monkeypatch):

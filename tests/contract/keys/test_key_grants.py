@@ -4,9 +4,8 @@ from base64 import b64encode
 
 import pytest
 
-from artemis import snapshot
+from artemis import formats, snapshot
 from artemis.client import KeyChanges, KeyState
-from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT
 from tests.support.access import bearer
 from tests.support.applying import Site
 from tests.support.identity import Company
@@ -97,7 +96,7 @@ def test_a_snapshot_has_the_grants_until_their_tokens_are_deleted(site):
 def test_the_client_lists_the_keys_instead_unless_its_token_predates_the_format(monkeypatch, capsys, is_stored):
     site = Site(monkeypatch, capsys)
     if is_stored:
-        site.use_log_format(PREVIOUS_FORMAT)
+        site.use_log_format(formats.KEY_GRANTS - 1)
     for value in "old", "new":
         site.run(f"kv put db/password {value}")
     secret = site.post("tokens/create", id="reader", right="read", read_keys=["db/"])["token"]

@@ -269,7 +269,7 @@ def test_the_advice_says_when_readers_are_missing(site, clock, monkeypatch):
     assert "The list of readers is incomplete" in site.run(f"{PULL_OUT} --dry-run")
 
 
-@pytest.mark.parametrize("fault", ["timeout", "older node"])
+@pytest.mark.parametrize("fault", ["timeout", "error status"])
 def test_pull_out_succeeds_without_advice(site, clock, fault):
     poll(site, clock, HEALTH)
 

@@ -227,22 +227,22 @@ def test_an_empty_rule_name_is_refused():
     assert (response.status_code, "rule: must" in response.text) == (400, True)
 
 
-def test_monitoring_and_the_python_client_of_0_9_0_see_a_canary_without_a_share():
+def test_monitoring_and_a_lookup_without_a_rule_see_a_canary_without_a_share():
     linked = orders()
     set_canary(linked, 0)
     assert len(linked.api.get("/api/discovery/prometheus").json()) == 3
-    assert java(linked, x_artemis_timeout_ms="1000") == java(linked, "rule=none") == {STABLE_1, STABLE_2, NEXT}
+    assert java(linked, "rule=none") == {STABLE_1, STABLE_2, NEXT}
+    assert java(linked, x_artemis_timeout_ms="1000") == java(linked) == {STABLE_1, STABLE_2}
     reasons = linked.api.get("/api/why?service=orders").json()["reasons"]
     assert [each["instance_id"] for each in reasons if each["code"] == "no-share"] == ["db-3"]
 
 
-def test_the_python_client_sees_a_canary_without_a_share_even_without_its_timeout_header():
+def test_the_python_client_sees_a_canary_without_a_share():
     linked = orders()
     set_canary(linked, 0)
 
-    def without_timeout(request):
-        headers = {name: value for name, value in request.headers.items() if name != "x-artemis-timeout-ms"}
-        headers["accept-encoding"] = "identity"
+    def send(request):
+        headers = {**request.headers, "accept-encoding": "identity"}
         response = linked.api.send(
             request.method, request.url.raw_path.decode(), content=request.content, headers=headers
         )
@@ -251,7 +251,7 @@ def test_the_python_client_sees_a_canary_without_a_share_even_without_its_timeou
     def ips(service):
         return {each.ip for each in service.instances}
 
-    with ArtemisClient(["http://node.test"], transport=httpx.MockTransport(without_timeout)) as client:
+    with ArtemisClient(["http://node.test"], transport=httpx.MockTransport(send)) as client:
         found = [client.lookup("orders"), *client.services().services]
         for names in (["orders"], None):
             found += next(iter(client.watch(names))).services

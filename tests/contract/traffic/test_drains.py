@@ -4,10 +4,9 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from artemis import snapshot
+from artemis import formats, snapshot
 from artemis.api.service.traffic import pull_outs
 from artemis.client import Machine
-from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT
 from artemis.traffic.edits import Begin, End, Manage
 from artemis.traffic.model import PULL_OUT, Author, Target
 from tests.support.applying import Site
@@ -142,8 +141,8 @@ def test_the_authors_of_one_target_are_bounded(site, monkeypatch):
     assert authors(site) == ["one", "two"]
 
 
-def test_a_pull_out_is_replaced_until_the_upgrade_is_finalized(site):
-    site.use_log_format(PREVIOUS_FORMAT)
+def test_an_old_log_has_one_pull_out_for_a_target(site):
+    site.use_log_format(formats.PULL_OUTS_BY_AUTHOR - 1)
     register(site)
     site.run(f"pull-out --ip {IP} --by ann --reason r")
     assert "replaces the pull-out by 'ann'" in site.run(f"pull-out --ip {IP} --by bob --reason r --for 1h")

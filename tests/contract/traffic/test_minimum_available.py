@@ -6,7 +6,6 @@ import httpx
 import pytest
 
 from artemis.client import BelowMinimum, InvalidInput, Machine, Unavailable, traffic
-from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT
 from tests.support import linked_node
 from tests.support.applying import Site
 from tests.support.http import ADMIN
@@ -246,9 +245,3 @@ def test_wait_counts_the_copies_of_a_failover_but_the_minimum_does_not(monkeypat
     site.policy("web", "eu", min_up=2)
     site.run("wait web --count 2")
     site.refused("pull-out web db-1 --reason r --min-available 1", code=1)
-
-
-def test_the_minimum_counts_addresses_before_the_upgrade_is_finalized(site):
-    site.use_log_format(PREVIOUS_FORMAT)
-    site.post("registry/register", instances=[at("first", ip="10.0.1.1"), at("a"), at("b")])
-    assert_counts(site, 1)

@@ -20,7 +20,7 @@ from artemis.api.programs.cli.output import EXIT_USAGE, CommandError, hint, prin
 from artemis.api.programs.cli.progress import DELAY_S, progress_bar
 from artemis.api.programs.cli.streams import STANDARD
 from artemis.api.programs.repeatable_options import repeatable_option
-from artemis.errors import ArtemisError, InvalidInput
+from artemis.errors import ArtemisError
 
 
 def _set_name(text: str) -> str:
@@ -215,9 +215,6 @@ def _read_section(section: str, prefixes: list[str]) -> Iterator[dict[str, Any]]
         try:
             page = api_client.read("apply/definitions", section=section, prefix=prefix, hidden="true")
         except ArtemisError as exc:
-            if section in ("issuers", "tokens") and isinstance(exc, InvalidInput) and exc.field == "section":
-                warn(f"Left out any {section}, which a node of version 0.9.0 does not export.")
-                return
             raise cluster_error(exc) from exc
         yield page
 

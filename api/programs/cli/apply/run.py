@@ -89,7 +89,6 @@ class Run:
         self._request = request
         self._yes = yes
         self._force = force
-        self._sends_force = force
         self._done: list[Change] = []
         self._revision: int | None = None
         self._prune_doubts: list[str] = []
@@ -199,16 +198,13 @@ class Run:
             for path, whole in paths.items()
             for field, name in self._files.sources[whole].variables.items()
         }
-        request = replace(request, variables=variables, force=True if self._sends_force else msgspec.UNSET)
+        request = replace(request, variables=variables, force=self._force)
         body, dry_run = msgspec.to_builtins(request), request.dry_run
         try:
             with api_client.connect() as client:
                 request_id = None if dry_run else uuid.uuid4().hex
                 reply = client.request("/api/apply", body=body, changes=not dry_run, request_id=request_id)
         except ArtemisError as exc:
-            if self._sends_force and exc.reason_code == "unknown-field":
-                self._sends_force = False  # a node of version 0.9.0 discards staged weights in any case
-                return self._send(request, whole_paths)
             raise self._failure(cluster_error(exc)) from exc
         except KeyboardInterrupt:
             exit_code = EXIT_INTERRUPTED if dry_run else EXIT_UNKNOWN

@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 import orjson
 
-from artemis.api.programs.cli.api_client import REQUEST_ID, allow_long_requests, read, write, write_guarded
+from artemis.api.programs.cli.api_client import REQUEST_ID, allow_long_requests, read, write
 from artemis.api.programs.cli.options import FILE, CliGroup, not_blank
 from artemis.api.programs.cli.output import EXIT_USAGE, CommandError, hint, show, table, time_of, warn
 from artemis.api.programs.cli.removals import notice_of
@@ -74,7 +74,7 @@ def add(ca_file: Path | None, bearer_file: Path | None, jwks_file: Path | None, 
         body["jwks"] = read_option_file("--jwks-file", jwks_file, _parse_jwks)
     with notice_of("issuers", str(body["name"])) as notice:
         allow_long_requests()  # the node waits for the provider
-        result = write_guarded("issuers/add", body, force=force).content
+        result = write("issuers/add", {**body, "force": force}).content
     added = result["issuer"]
     verb = "replaced" if result["existed"] else "added"
     options = f"audience: {', '.join(added['audiences'])}; name claim: {added['name_claim']}"

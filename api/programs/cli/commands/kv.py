@@ -163,7 +163,7 @@ def delete(
         text = f"deleted {name}" if result["deleted"] else f"there is no key {name}"
     show(result, [printable(text)])
     if result["deleted"]:
-        hint_undo(result["revision"], result.get("undoable", "disabled"))
+        hint_undo(result["revision"], result["undoable"])
 
 
 def _refuse_irreversible_deletion(prefix: str) -> None:
@@ -288,7 +288,6 @@ def _ephemeral_keys(held: list[str]) -> set[str]:
         return set()
     need_leader()
     rows = read("keys", prefix=common_prefix(held[0], held[-1]), values="false")["entries"]
-    # A node of version 0.9.0 omits the field. Its keys are all exported, as Consul does, so that none is lost.
     return set(held) - {row["key"] for row in rows if not row.get("deleted_with_session")}
 
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from artemis.api.common.coordination import limits
 from artemis.api.common.text import counted, size_text
 from artemis.api.programs.cli.api_client import ReportReader, connect, need_leader, read, timeout_s
-from artemis.api.programs.cli.commands.kv_quotas import read_quotas
+from artemis.api.programs.cli.commands.kv_quotas import Quotas
 from artemis.api.programs.cli.commands.kv_versions import hint_restore
 from artemis.api.programs.cli.options import options
 from artemis.api.programs.cli.output import EXIT_USAGE, CommandError, hint
@@ -99,7 +99,7 @@ def plan_import(steps: list[Put], valueless: set[str], *, force: bool) -> Import
     plan = ImportPlan(list(_batches(steps, guarded)))
 
     # Reading the current keys is slow, so skip it if the import fits whatever they are.
-    quotas = read_quotas() if len(plan.batches) > 1 else None  # one transaction is refused as a whole
+    quotas = Quotas(read("keys/quota")) if len(plan.batches) > 1 else None  # one transaction is refused as a whole
     fits_quotas = quotas is None or quotas.excess(steps, {}) is None
     fits_versions = len(steps) * 2 * limits.KEY_VALUE_BYTES_MAX <= room_bytes
     wanted = guarded if fits_quotas and fits_versions else {step.key for step in steps}

@@ -7,8 +7,6 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from artemis.api.common.text import team_text
-from artemis.api.programs.cli.api_client import read
-from artemis.errors import Unavailable
 from artemis.teams.model import NO_TEAM, Owners, Team
 
 if TYPE_CHECKING:
@@ -46,14 +44,4 @@ class Quotas:
             for name, added, room in limits:
                 if added > max(room, 0):  # a total that does not grow passes, even above its limit
                     return f"the import adds {added} {unit}, but {name} has room for {max(room, 0)}"
-        return None
-
-
-def read_quotas() -> Quotas | None:
-    """Return None if the node has version 0.9.0, which lacks the route."""
-    try:
-        return Quotas(read("keys/quota"))
-    except Unavailable as exc:  # the client tries other nodes after a 404
-        if not any(attempt.reason_code == "unknown-route" for attempt in getattr(exc.__cause__, "attempts", ())):
-            raise
         return None

@@ -12,7 +12,7 @@ import msgspec
 
 from artemis.api.common.text import counted
 from artemis.api.common.times import duration
-from artemis.api.programs.cli.api_client import REQUEST_ID, read, servers, write, write_guarded
+from artemis.api.programs.cli.api_client import REQUEST_ID, read, servers, write
 from artemis.api.programs.cli.commands.status import fetch_reports
 from artemis.api.programs.cli.invitation import VERSION, Invitation, certificates_in, read_invitation
 from artemis.api.programs.cli.options import CliGroup, granted_prefix, options, require_literal
@@ -100,7 +100,7 @@ def export(
     ca = _own_ca()
     body = {"name": name, "services": services, "all": everything, "urls": urls, "update": update, "rotate": rotate}
     unmatched = [prefix for prefix in services if not _has_service(prefix)]
-    result = write_guarded("regions/export", body, request_id, force=force).content
+    result = write("regions/export", {**body, "force": force}, request_id).content
     for prefix in unmatched:
         warn(f"No service begins with {prefix!r} now.")
     if widened := result.get("widened"):

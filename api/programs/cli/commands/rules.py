@@ -46,8 +46,8 @@ def _group_weight(text: str) -> dict[str, object]:
 
 def _change(path: str, verb: str, service: str, name: str, fields: Mapping[str, object], params: Any) -> None:
     what = {"service_id": service, "rule": name, **fields}
-    if params.get("force"):  # nodes of version 0.9.0 refuse the field
-        what["force"] = True
+    if "force" in params:
+        what["force"] = params["force"]
     change_traffic(path, what, params, done=f"{verb} {name} of {service}:", name=service)
 
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from functools import partial
 from typing import Any
 
 import click
 
 from artemis.api.common.text import counted
-from artemis.api.programs.cli.api_client import REQUEST_ID, need_leader, read, write, write_guarded
+from artemis.api.programs.cli.api_client import REQUEST_ID, read, write
 from artemis.api.programs.cli.options import CliGroup, granted_prefix, single_option
 from artemis.api.programs.cli.output import CommandError, printable, show, table, warn
 from artemis.api.programs.cli.removals import notice_of
@@ -64,7 +63,7 @@ def _service(text: str) -> str:
     help="Quota share: how much of each quota the team may use, such as 10%, or none.",
 )
 @click.option("--force", is_flag=True, help="Let the team lose the services, keys and share that are not repeated.")
-def set_team(share: str | None, force: bool, **body: Any) -> None:
+def set_team(share: str | None, **body: Any) -> None:
     """Create the team NAME, or replace its definition. A definition that omits a part of the present one is refused.
 
     With only --share, the team keeps its service ids and key prefixes. The team '-' stands for all services and keys
@@ -72,13 +71,11 @@ def set_team(share: str | None, force: bool, **body: Any) -> None:
 
     Example: artemis team set shop --service shop- --exact-service cart --keys config/shop/ --share 10%
     """
-    has_names = any(body[field] for field in _NAME_FIELDS)
     if share is not None:
         body["share"] = share
-    elif not has_names:
+    elif not any(body[field] for field in _NAME_FIELDS):
         raise click.UsageError("give --service, --exact-service, --keys or --share")
-    check = partial(_require_nothing_lost, body) if has_names else None
-    result = write_guarded("teams/set", body, force=force, check=check).content
+    result = write("teams/set", body).content
     row = result["team"]
     verb = "changed" if result["existed"] or row["name"] == "-" else "created"
     show(result, [printable(f"{verb} team {row['name']}; {'; '.join(_definition(row))}")])
@@ -141,16 +138,6 @@ def delete(name: str, request_id: str | None) -> None:
     if "warning" in result:
         warn(f"Now {result['warning']}.")
     notice.report()
-
-
-def _require_nothing_lost(body: Row) -> None:
-    from artemis.api.common.teams.validation import require_nothing_lost, validated_team
-
-    new = validated_team(body["name"], body["services"], body["exact_services"], body["keys"], None)
-    need_leader()
-    for row in read("teams", name=new.name)["teams"]:
-        former = validated_team(row["name"], row["services"], row["exact_services"], row["keys"], row.get("share"))
-        require_nothing_lost(former, new, "share" in body)
 
 
 def _definition(row: Row) -> Iterator[str]:

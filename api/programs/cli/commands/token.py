@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from functools import partial
 from typing import Any
 
 import click
 
 from artemis.access.tokens import PERMISSIONS
-from artemis.api.common.access.refusals import name_in_use, require_claims_kept, with_claims_set
-from artemis.api.programs.cli.api_client import REQUEST_ID, need_leader, read, write, write_guarded
+from artemis.api.programs.cli.api_client import REQUEST_ID, read, write
 from artemis.api.programs.cli.options import (
     CliCommand,
     CliGroup,
@@ -158,10 +156,9 @@ def create(name: str, certificate: bool, force: bool, request_id: str | None, **
         raise CommandError("Missing option '--right'. Choose from: " + ", ".join(PERMISSIONS), EXIT_USAGE)
     if not force:
         _require_literals(fields)
-    body = {"id": name, "right": "none", "certificate": certificate, **fields}
-    check = partial(_require_unused, name)
+    body = {"id": name, "right": "none", "certificate": certificate, "force": force, **fields}
     with notice_of("tokens", name) as notice:
-        created = write_guarded("tokens/create", body, request_id, force=force, check=check).content
+        created = write("tokens/create", body, request_id).content
     if certificate:
         show(created, [])
     elif "issuer" in fields:
@@ -210,8 +207,7 @@ def update(name: str, unset: tuple[str, ...], force: bool, **options: Any) -> No
         raise CommandError("name at least one option to change; see artemis token update --help", EXIT_USAGE)
     if not force:
         _require_literals(fields)
-    check = partial(_require_claims_kept, name, fields) if "claims" in fields or "set_claims" in fields else None
-    result = write_guarded("tokens/update", {"id": name, **fields}, force=force, check=check).content
+    result = write("tokens/update", {"id": name, "force": force, **fields}).content
     before, after = result["before"], result["after"]
     show(result, _token_table([after]))
     for option, field in LISTS.items():
@@ -312,24 +308,6 @@ def _require_literals(fields: Row) -> None:
         require_literal(option, fields.get(field, ()))
     for option, field in ("claim", "claims"), ("set-claim", "set_claims"):
         require_literal(option, [claim["value"] for claim in fields.get(field, ())])
-
-
-def _stored(name: str) -> Row | None:
-    need_leader()
-    return next((each for each in read("tokens")["tokens"] if each["id"] == name), None)
-
-
-def _require_unused(name: str) -> None:
-    if _stored(name) is not None:
-        raise name_in_use(name)
-
-
-def _require_claims_kept(name: str, fields: Row) -> None:
-    def pairs(row: Row, field: str) -> list[tuple[str, str]]:
-        return [(claim["name"], claim["value"]) for claim in row.get(field, ())]
-
-    before = pairs(_stored(name) or {}, "claims")
-    require_claims_kept(name, before, pairs(fields, "claims") or with_claims_set(before, pairs(fields, "set_claims")))
 
 
 def _token_table(tokens: Sequence[Row], *, creators: bool = False) -> Iterator[str]:

@@ -136,17 +136,8 @@ def bring_back(**params: Any) -> None:
 
 def _standing(kind: str, target: Row, params: Row) -> list[Row]:
     """Return the pull-outs of a target, in any region."""
-    return [row for row in _read_pull_outs(params["service"])["out"] if row["target"] == kind and _matches(row, target)]
-
-
-def _read_pull_outs(service: str | None) -> dict[str, Any]:
-    """Read every page of the pull-outs, if possible without the rules, whose cost grows with their services."""
-    try:
-        return _read_all_traffic(service, rules="false")
-    except ArtemisError as exc:
-        if exc.reason_code != "unknown-parameter":  # version 0.9.0
-            raise
-    return _read_all_traffic(service)
+    found = _read_all_traffic(params["service"], rules="false")  # the cost of the rules grows with their services
+    return [row for row in found["out"] if row["target"] == kind and _matches(row, target)]
 
 
 def _read_all_traffic(service: str | None, rules: str | None = None) -> dict[str, Any]:
@@ -216,13 +207,8 @@ def _registered(target: Row, params: Row) -> list[Row]:
 
 
 def _instance_and_workers(target: Row) -> list[Row]:
-    """Return the instances that an instance target covers, without listing its service. Empty if a node cannot tell."""
-    try:
-        found = read("instances", service=target["service_id"], instance=target["instance_id"], workers="true")
-    except ArtemisError as exc:
-        if exc.reason_code != "unknown-parameter":  # version 0.9.0
-            raise
-        return []
+    """Return the instances that an instance target covers, without listing its service."""
+    found = read("instances", service=target["service_id"], instance=target["instance_id"], workers="true")
     return [row for row in found["instances"] if not _is_failover(row) and _matches(row, target)]
 
 

@@ -45,7 +45,7 @@ class Installation:
                 raise CommandError(f"{source.path}: {key} must be an absolute path under systemd", EXIT_USAGE)
         self.config = source.config()
         self._files = source.named_files()
-        # With absolute paths, the commands of version 0.9.0 also work from any directory after a rollback.
+        # Absolute paths, because ``check_relative_paths`` refuses the others beside a newer copy of these files.
         self._settings = source.copied_to(self._etc)
         self._unit = self._unit_text()
         if not os.access(ROOT / "etc", os.W_OK):

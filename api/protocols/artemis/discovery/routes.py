@@ -15,7 +15,7 @@ from artemis.api.http.cache import Wanted, list_pieces, trimmed
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.json_bounds import SERVICES_MAX, VALUES_PER_SERVICE
-from artemis.api.http.requests import TIMEOUT_MS, ApiRequest
+from artemis.api.http.requests import ApiRequest
 from artemis.api.http.response_cache import Content
 from artemis.api.http.responses import ApiResponse, ReadBasis, Refusal
 from artemis.api.http.streaming import collect
@@ -237,10 +237,7 @@ def _rule(request: DialectRequest) -> str:
     The default for Java clients is the canary rule, because they cannot split traffic by weight. Other clients get no
     rule by default, because they may update their caches from watches, which show all instances.
     """
-    # The test of the header serves only the Python client of 0.9.0, which uses the Java dialect without ``rule=none``.
-    # Nothing else identifies that client: it always sends a timeout, and no Java client does.
-    is_java = not request.dialect.strict and TIMEOUT_MS not in request.raw_headers
-    return read_rule(request.query, CANARY if is_java else NO_RULE)
+    return read_rule(request.query, NO_RULE if request.dialect.strict else CANARY)
 
 
 def _regions(request: ApiRequest) -> list[str]:

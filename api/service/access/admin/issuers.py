@@ -9,12 +9,12 @@ from msgspec.structs import replace
 from artemis.access.issuers import DeleteIssuer, Issuer, KeySource, PutIssuer
 from artemis.access.tokens import ExtendedToken
 from artemis.api.common.access.jwks import parse_jwks
-from artemis.api.common.access.refusals import require_no_other_case
 from artemis.api.common.access.validation import require_no_credentials
 from artemis.api.common.errors import StateConflict
 from artemis.api.common.text import counted, shown
 from artemis.api.service.access.admin.provider import FetchError, fetch_keys, tls_context
 from artemis.api.service.access.admin.refresh import FETCH_TIMEOUT_S
+from artemis.api.service.access.admin.refusals import require_no_other_case
 from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.writes.commit import commit

@@ -13,9 +13,14 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from artemis.access.tokens import DeleteToken, ExtendedToken, FormerSecret, PutExtendedToken, Token, TokenEquals
-from artemis.api.common.access.refusals import name_in_use, require_claims_kept, require_no_other_case, with_claims_set
 from artemis.api.common.access.validation import PREFIX_FIELDS, validate_token
 from artemis.api.common.errors import NotFound, StateConflict
+from artemis.api.service.access.admin.refusals import (
+    name_in_use,
+    require_claims_kept,
+    require_no_other_case,
+    with_claims_set,
+)
 from artemis.api.service.access.auth import new_secret
 from artemis.api.service.access.authenticator import DAY_MS, Authenticator, digest_of
 from artemis.api.service.clock import WallClock

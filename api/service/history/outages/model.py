@@ -24,7 +24,7 @@ class Kind(IntEnum):
     """Each kind has its own share of the database, so that jobs and other regions cannot evict local failures."""
 
     FAILURE = 0
-    """Also drains, which ``Notes`` marks: version 0.9.0 would take a further kind for damage."""
+    """Also drains, which ``Notes`` marks. A rollback would take a further kind for damage."""
     ORDERLY = 1
     """It began with an unregistration without a crash, and has had no failing, down or lost instance."""
     IMPORTED_FAILURE = 2

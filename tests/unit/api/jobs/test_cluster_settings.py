@@ -113,7 +113,7 @@ def test_members_that_start_together_keep_each_others_settings(tmp_path, monkeyp
             jobs = [asyncio.ensure_future(SettingsJob(node).run()) for node in (n1, n2)]
             await until_async(lambda: stored_settings(n1.registry) == wanted)
             assert n1.member_settings() == n2.member_settings() == own
-            await n1.propose(SetQuota(Quota()), timeout_ms=5_000)  # as a member of version 0.9.0 did
+            await n1.propose(SetQuota(Quota()), timeout_ms=5_000)  # as a member that has left may have done
             await until_async(lambda: stored_settings(n1.registry) == wanted)
             for job in jobs:
                 job.cancel()

@@ -58,21 +58,6 @@ def lose_responses(site, monkeypatch, count):
     monkeypatch.setattr(site, "_handle", losing)
 
 
-def imitate_previous_release(site, monkeypatch):
-    """Make the node refuse the field ``force``, and make every change without it."""
-    handle = site._handle
-
-    def without_force(request):
-        if request.method != "POST":
-            return handle(request)
-        body = json.loads(request.content)
-        body |= {"unknown": 1} if "force" in body else {"force": True}
-        headers = {name: value for name, value in request.headers.items() if name != "content-length"}
-        return handle(httpx.Request("POST", request.url, json=body, headers=headers))
-
-    monkeypatch.setattr(site, "_handle", without_force)
-
-
 # Claims
 
 
@@ -87,12 +72,9 @@ def imitate_previous_release(site, monkeypatch):
         ("--right read", None),
     ],
 )
-@pytest.mark.parametrize("is_older_node", [False, True])
-def test_an_update_drops_a_claim_only_with_force(site, monkeypatch, update, dropped, is_older_node):
+def test_an_update_drops_a_claim_only_with_force(site, update, dropped):
     site.run(f"{CI} --claim groups=a --claim groups=b")
     before = stored(site, "ci")
-    if is_older_node:
-        imitate_previous_release(site, monkeypatch)
     if dropped is not None:
         assert f"no longer require the claim '{dropped}'," in refused(site, f"token update ci {update}")
         update += " --force"
@@ -204,14 +186,6 @@ def test_a_late_retry_does_not_undo_a_rotation_or_a_deletion(site):
         headers=ADMIN | {"x-artemis-request-id": "first"},
     )
     assert site.node.registry.tokens.get("shop") is None
-
-
-def test_an_older_node_replaces_a_token_or_a_team_only_with_force(site, monkeypatch):
-    imitate_previous_release(site, monkeypatch)
-    for first, second in ["token create t --right read"] * 2, ["team set t --service a-", "team set t --service b-"]:
-        site.run(first)
-        assert "--force" in refused(site, second)
-        site.run(f"{second} --force")
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,6 @@ from pathlib import Path
 import pytest
 
 from artemis import snapshot
-from artemis.api.protocols.admin import apply as apply_route
-from artemis.api.protocols.common.bodies import decode_body
 from artemis.api.service.apply import export, service
 from artemis.apply import ownership
 from artemis.catalog.commands import Quota, SetQuota
@@ -189,16 +187,6 @@ def test_an_apply_discards_staged_weights_only_with_force_or_for_a_drain(site, p
     write(TEAM, instances=ALL_KINDS["instances"], rules=[rule(stable=100 - percent, next=percent)])
     assert "discards the staged weights" in site.run(f"apply -f team {option}")
     assert site.shares("db") == {"stable": 100 - percent, "next": percent}
-
-
-def test_an_apply_with_force_works_with_a_node_that_refuses_that_field(site, monkeypatch):
-    def decode_as_0_9_0(content, shape):
-        return decode_body(content.replace(b'"force"', b'"unknown"'), shape)
-
-    monkeypatch.setattr(apply_route, "decode_body", decode_as_0_9_0)
-    write(TEAM, instances=[instance()])
-    site.run("apply -f team --force")
-    assert list(site.lookup("db")) == ["db-1"]
 
 
 def test_a_rollback_outlasts_the_deletion_of_its_rule_and_an_apply(site):

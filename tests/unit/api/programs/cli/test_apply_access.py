@@ -297,24 +297,5 @@ def test_a_full_quota_is_named(site, monkeypatch):
     assert site.node.registry.refusal(Transaction((), tuple(puts[1:]))) is None
 
 
-def test_nothing_that_older_members_cannot_read_is_written_during_an_upgrade(site):
-    site.use_log_format(formats.ACCESS_IN_SETS - 1)
-    site.post("tokens/create", id="ci", right="read")
-    site.run("export copy")
-    assert "token ci is not adopted" in site.run("apply -f copy --adopt")
-    site.define(ORDERS, keys=[{"key": "a", "value": "1"}])
-    for option in "", "--dry-run":
-        assert "require that all members run 0.10.0" in site.refused(f"apply -f access {option}", 3)
+def test_a_set_with_an_issuer_requires_the_format_that_introduced_it():
     assert UpdateSet("a", (SetEntry(ObjectRef("issuer", name="a")),)).required_format() == formats.ACCESS_IN_SETS
-
-    site.finish_upgrade()
-    site.run("apply -f access")
-    assert "1 adopted" in site.run("apply -f copy --adopt")
-
-
-def test_a_set_without_them_is_a_request_that_version_0_9_0_accepts(site):
-    bodies = []
-    site.before_request = lambda request: bodies.append(json.loads(request.content))
-    site.define(keys=[{"key": "a", "value": "1"}])
-    site.run("apply -f access")
-    assert [list(body["objects"]) for body in bodies] == [["keys"], ["keys"]]

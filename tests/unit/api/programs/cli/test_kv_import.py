@@ -171,20 +171,18 @@ def test_the_prefixes_of_teams_are_read_to_the_last_page(site, monkeypatch):
     assert "'last'" in import_rows(site, rows_of("z", 200), 1)
 
 
-@pytest.mark.parametrize("cause", ["a node without the quota route", "an outage", "Ctrl-C"])
+@pytest.mark.parametrize("cause", ["an outage", "Ctrl-C"])
 def test_an_import_that_fails_midway_prints_its_undo(site, cause):
     def interfere(request):
-        if cause == "a node without the quota route":
-            request.url = request.url.copy_with(path=request.url.path.replace("quota", "unknown"))
-        elif len(site.keys()) > 200:
+        if len(site.keys()) > 200:
             raise KeyboardInterrupt if cause == "Ctrl-C" else httpx.ConnectError("refused")
 
-    set_quota(site, keys=300 if cause.startswith("a node") else 1_000)
+    set_quota(site, keys=1_000)
     import_rows(site, rows_of("a", 50, size=2))
     before = site.keys()
     Path("keys.json").write_text(json.dumps(rows_of("a", 400)))
     site.before_request = interfere
-    printed = site.run("kv import keys.json --quiet", {"an outage": 3, "Ctrl-C": 5}.get(cause, 1))
+    printed = site.run("kv import keys.json --quiet", {"an outage": 3, "Ctrl-C": 5}[cause])
     site.before_request = lambda request: None
     assert "256 of 400 keys were written" in printed
     for revision in re.search(r"artemis kv undo (\d+) .* revisions: (\d+)$", printed).groups():

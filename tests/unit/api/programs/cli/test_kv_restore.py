@@ -93,13 +93,6 @@ def test_the_command_that_a_dry_run_names_reverts_no_later_change(site, path, la
     assert site.keys() == before if is_refused else site.node.registry.keys.by_name["pay/a"].value == b"good"
 
 
-def test_a_conditional_restore_works_before_the_upgrade_is_finalized(site):
-    site.use_log_format(12)
-    good, seen, later = (put(site, "pay/a", value=value) for value in (b"good", b"wrong", b"corrected"))
-    assert "came after its preview" in site.run(f"kv restore pay/ --to {good} --unchanged-since {seen}", 1)
-    assert "restored 1 key" in site.run(f"kv restore pay/ --to {good} --unchanged-since {later}")
-
-
 def test_single_writes_are_reverted_by_one_restore_which_can_be_undone(site):
     before = put(site, *NAMES[:100], "payroll/a")
     good = site.keys()

@@ -1,4 +1,4 @@
-"""Refusals of changes to tokens. The commands also apply them, on behalf of nodes that predate them."""
+"""Refusals of changes to tokens and issuers."""
 
 from __future__ import annotations
 
