@@ -237,7 +237,7 @@ class Readiness:
         for node_id in self.bootstrap.identities.lone_bootstrappers():
             yield (
                 f"{node_id} would bootstrap a new, empty cluster if it lost its data, because its peers setting names"
-                " only itself: restart it without --bootstrap, or before version 0.10.0 with --no-bootstrap"
+                " only itself: restart it without --bootstrap"
             )
 
     def _foreign_member_warnings(self) -> Iterator[str]:

@@ -214,7 +214,7 @@ def test_all_members_warn_while_one_could_bootstrap_alone():
     for name in cluster.members:
         (warning,) = status_of(cluster, name).warnings
         assert warning.startswith("n1 would bootstrap")
-        assert "--no-bootstrap" in warning
+        assert "without --bootstrap" in warning
         assert status_of(cluster, name).bootstrap_warnings == (warning,)
     cluster.kill("n1")
     cluster.machines["n1"].bootstrap = False
