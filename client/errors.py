@@ -61,7 +61,9 @@ class ClusterUnavailable(Unavailable):
             text += "; nothing was changed" if definite else "; the change may still be applied"
         if attempts and not _reached_a_node(attempts):
             text += "; is the registry running?"
-        super().__init__(text, definite=definite)
+        # A node that lacks the route is passed over like one that is down, so its response ends up here.
+        lacks_route = any(attempt.reason_code == "unknown-route" for attempt in attempts)
+        super().__init__(text, definite=definite, reason_code="unknown-route" if lacks_route else None)
         self.attempts = attempts
         """Each failed ``Attempt``, in order."""
         self.add_note("\n".join([f"Stopped because {stopped_by}. Attempts:", *map(str, attempts)]))

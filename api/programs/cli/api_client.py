@@ -202,7 +202,8 @@ def read(path: str, **query: str | int | Sequence[str] | None) -> dict[str, Any]
             reply = reader.get(query)
         except Unavailable as exc:
             if strict:
-                raise Unavailable(f"nothing was changed: {exc.message}", definite=True) from exc
+                message = f"nothing was changed: {exc.message}"
+                raise Unavailable(message, definite=True, reason_code=exc.reason_code) from exc
             if isinstance(exc, _TooSlow):
                 raise
             query["consistency"] = "stale"

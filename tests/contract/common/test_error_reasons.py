@@ -14,11 +14,12 @@ from artemis.api.config.settings import CheckSettings, HttpSettings
 from artemis.api.http.errors import cause_headers
 from artemis.api.programs.cli.apply.run import cluster_error
 from artemis.api.programs.cli.commands.status import is_tls_failure
-from artemis.api.programs.cli.output import EXIT_USAGE, to_command_error
+from artemis.api.programs.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, to_command_error
 from artemis.api.programs.mirror.leadership import is_lock_unsupported
 from artemis.api.server.statuses import TLS_REQUIRED
 from artemis.client import ArtemisClient, ArtemisError, InvalidInput, RetryPolicy, Unavailable, error_messages
 from tests.simulation.harness.directed import engine_of, new_cluster, settle
+from tests.support.applying import Site
 from tests.support.http import ADMIN, Api, camel_instance
 from tests.support.loopback import LoopbackCluster
 
@@ -123,6 +124,21 @@ def test_a_command_suspects_an_older_node_if_a_name_is_unknown(api, form, path, 
     error = error_from(form(response))
     assert error.reason_code == reason_code
     assert OLDER_NODE_ADVICE in to_command_error(error).message
+
+
+@pytest.mark.parametrize("line", ["kv list", "kv put a 1", "kv delete --prefix a/"])
+@pytest.mark.parametrize("lacks_route", [True, False])
+def test_a_command_blames_the_version_if_all_nodes_lack_a_route(monkeypatch, capsys, line, lacks_route):
+    """After a 404 from a route for keys or locks, the client tries other nodes, as it does in an outage."""
+
+    def interfere(request):
+        if not lacks_route:
+            raise httpx.ConnectError("refused")
+        request.url = request.url.copy_with(path="/api/keys/novel")
+
+    site = Site(monkeypatch, capsys)
+    site.before_request = interfere
+    assert (OLDER_NODE_ADVICE in site.run(line, EXIT_UNAVAILABLE)) == lacks_route
 
 
 @each_form
