@@ -1,4 +1,7 @@
-"""Programs, scripts and configuration files written for the previous release work with this version."""
+"""Programs, scripts and configuration files written for the previous release work with this version.
+
+``test_manual_examples.py`` has the command lines of its manual.
+"""
 
 import http.server
 import json
@@ -14,16 +17,15 @@ import pytest
 
 from jepsen_lite.cluster import READY_S, free_ports
 from jepsen_lite.waiting import until
-from tests.releases import reads, surface
+from tests.releases import reads
 from tests.releases.installation import TIMEOUT_S
 from tests.releases.writes import Writer, instance
 from tests.support.sample_programs import JAVA_PROPERTIES, TWO_WORKERS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-PYTHON_PAGES = ("README", "docs/client", "docs/reference/python-client")
-SHELL_PAGES = ("README", "docs/reference/watch", "docs/reference/http-api", "docs/reference/command-line")
-"""Not every release has all of these pages."""
+PYTHON_PAGES = ("README", "docs/client", "docs/coordination", "docs/key-versions")
+"""The pages whose Python snippets need nothing but a node."""
 RUN_SNIPPETS = """
 import json, sys
 sys.path.append(sys.argv[2])  # the application's own libraries, such as requests, which a release does not install
@@ -57,7 +59,7 @@ def backend():
 def manual(release, pages, node):
     """Return the text of a release's pages, with the node's URL in place of the example cluster's."""
     paths = [release.source / f"{page}.md" for page in pages]
-    text = "\n".join(path.read_text("utf-8") for path in paths if path.exists())
+    text = "\n".join(path.read_text("utf-8") for path in paths)
     return re.sub(r"127\.0\.0\.1:808\d", node.url.removeprefix("http://"), text)
 
 
@@ -77,29 +79,9 @@ def test_the_python_snippets_of_the_manual_print_the_same(comparison, backend, t
     release, old, new = comparison.release, comparison.old, comparison.new
     with old.node(tmp_path / "old", free_ports(2)) as node:
         expected = python_output(release, old, node, backend, tmp_path / "expected")
-    with new.node(tmp_path / "new", free_ports(2)) as node:
-        assert python_output(release, old, node, backend, tmp_path / "old-client") == expected
-        assert python_output(release, new, node, backend, tmp_path / "new-client") == expected
-
-
-def shell_facts(release, installation, directory):
-    facts = set()
-    with installation.node(directory, free_ports(2)) as node:
-        text = manual(release, SHELL_PAGES, node).replace("wait=20000", "wait=0")
-        lines = re.findall(r"^    \$ ((?:curl|artemis) .*)$", text, re.MULTILINE)
-        assert len(lines) >= 4
-        for number, line in enumerate(lines):
-            assert node.url in line if line.startswith("curl") else "--server" not in line
-            done = installation.run("bash", "-o", "pipefail", "-c", line, **node.cli_environment)
-            label = f"{number} {line.replace(node.url, '')[:60]}"
-            facts |= {f"exit {label}: {done.returncode}", *surface.json_facts(label, done.stdout)}
-    return facts
-
-
-@pytest.mark.needs("curl")
-def test_the_shell_sessions_of_the_manual_end_the_same(comparison, tmp_path):
-    before = shell_facts(comparison.release, comparison.old, tmp_path / "old")
-    assert surface.breaks(before, shell_facts(comparison.release, comparison.new, tmp_path / "new")) == []
+    for name, client in ("old-client", old), ("new-client", new):
+        with new.node(tmp_path / f"node-of-{name}", free_ports(2)) as node:
+            assert python_output(release, client, node, backend, tmp_path / name) == expected
 
 
 def test_the_commands_of_the_release_read_from_this_version(comparison, tmp_path):
@@ -165,8 +147,8 @@ def start_and_stop(installation, log, port, *flags):
 
 def test_a_member_starts_with_its_old_configuration_and_data(comparison, tmp_path):
     config, port = member_config(comparison.release, tmp_path)
-    for installation in (comparison.old, comparison.new):
-        start_and_stop(installation, tmp_path / "log", port, f"--config={config}")
+    start_and_stop(comparison.old, tmp_path / "log", port, f"--config={config}", "--bootstrap")
+    start_and_stop(comparison.new, tmp_path / "log", port, f"--config={config}")
 
 
 def test_the_release_reads_the_directory_of_this_version(comparison, tmp_path):
