@@ -13,7 +13,7 @@ ARGS :=
 TESTS :=
 PORT :=
 
-# Tools keep their caches inside .venv, so that no target but fix and lock changes a file of the worktree.
+# Tools keep their caches inside .venv, so that no target but fix, record and lock changes a file of the worktree.
 CACHE := $(abspath $(VENV))/cache
 export RUFF_CACHE_DIR := $(CACHE)/ruff
 export MYPY_CACHE_DIR := $(CACHE)/mypy
@@ -34,7 +34,7 @@ UV = UV_DEFAULT_INDEX="$${UV_DEFAULT_INDEX:-$$($(PIP_INDEX))}" $(BIN)/uv
 INSTALL = $(UV) pip install --quiet --python $(BIN)/python
 COMPILE = $(UV) pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-annotate --no-header --upgrade
 
-.PHONY: help links pyright-stubs .venv run run-regions demo example screenshots docs test-docs test test-slow test-tools test-rest test-interpreter test-repeats test-repeats-simulation test-repeats-cluster test-repeats-protocols test-repeats-releases test-repeats-python upgrade-test secure-test test-newest sim mutants agreement differential lint verify fix manifests lock bench jepsen clean
+.PHONY: help links pyright-stubs .venv run run-regions demo example screenshots docs test-docs test test-slow test-tools test-rest test-interpreter test-repeats test-repeats-simulation test-repeats-cluster test-repeats-protocols test-repeats-releases test-repeats-python upgrade-test secure-test test-newest sim mutants agreement differential lint verify fix manifests record lock bench jepsen clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z.-]+:.*## / { printf "make %-24s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -131,7 +131,7 @@ test-repeats-cluster: $(INSTALLED)  ## further scenarios on real nodes, and the 
 test-repeats-protocols: $(INSTALLED)  ## further variants for the protocols, clients, commands and Kubernetes
 	@$(PYTEST) --tier=repeats $(addprefix --ignore=,$(wildcard $(REPEATS_SIMULATION) $(REPEATS_CLUSTER) $(REPEATS_RELEASES))) $(ARGS)
 
-test-repeats-releases: $(INSTALLED)  ## large data of the middle releases, the corpus on the previous one, and the lowest dependencies
+test-repeats-releases: $(INSTALLED)  ## the older releases themselves, the corpus on the previous one, and the lowest dependencies
 	$(PYTEST) --tier=repeats $(REPEATS_RELEASES) $(ARGS)
 
 test-repeats-python:  ## all of make test on the newest Python
@@ -184,6 +184,9 @@ fix: $(INSTALLED)  ## fix format and import order, and regenerate the blocking c
 
 manifests: $(INSTALLED)  ## generate configs/kubernetes from the Helm chart (needs helm)
 	$(BIN)/python -m tools.manifests
+
+record: $(INSTALLED)  ## run each release that has no recording in tests/releases/recorded/, and store its data there
+	$(BIN)/python -m tests.releases.recipes
 
 lock: $(INSTALLED)  ## update requirements/ with the newest versions that pyproject.toml allows
 	@$(COMPILE) --extra dev --output-file requirements/dev.txt pyproject.toml

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from jepsen_lite.cluster import HOST, free_ports
-from tests.releases import reads, surface
-from tests.releases.installation import WORKING_TREE, Installation, as_cases
-from tests.releases.writes import Writer
-from tools.releases import Release, ReleaseUnavailable, previous_release, releases
+from tests.releases import surface
+from tests.releases.installation import WORKING_TREE, Installation, as_cases, installation_of
+from tests.releases.recipes import write_registry
+from tools.releases import Release, previous_release, releases
 
 
 @dataclass
@@ -35,17 +35,13 @@ class Comparison:
     @cached_property
     def data(self):
         with self.old.node(self.directory / "written", self.ports) as node:
-            writer = Writer(node, self.exporter_port)
-            writer.both_rounds()
-            if self.old.has_command("snapshot save"):
-                saved = self.old.run("artemis", "snapshot", "save", self.backup, **node.cli_environment)
-                assert saved.returncode == 0, saved.stderr
-                self.backed_up = reads.read_registry(node)
-            writer.mass_expiry()  # after the backup, because a restore restarts all leases
+            self.backed_up = write_registry(node, self.exporter_port, self.backup)
         return node.data_dir
 
     @cached_property
     def before(self):
+        if self.release == WORKING_TREE:
+            return self.after
         return surface.observe_reads(self.old, self.data, self.directory / "before", self.ports)
 
     @cached_property
@@ -78,10 +74,7 @@ def comparisons(current, exporter_port, tmp_path_factory):
 
     class Comparisons(dict):
         def __missing__(self, release):
-            try:
-                old = current if release == WORKING_TREE else Installation(release.install())
-            except ReleaseUnavailable as exc:
-                pytest.skip(str(exc))
+            old = current if release == WORKING_TREE else installation_of(release.version)
             directory = tmp_path_factory.mktemp(release.version)
             self[release] = Comparison(release, old, current, directory, free_ports(2), exporter_port)
             return self[release]
@@ -97,5 +90,12 @@ def comparison(request, comparisons):
 
 @pytest.fixture(params=as_cases([*releases(), WORKING_TREE]))
 def any_comparison(request, comparisons):
-    """Every release and the working tree, as writers of stored data. The middle releases are repetitions."""
+    """Every release and the working tree, as writers of stored data. Older releases are repetitions."""
     return comparisons[request.param]
+
+
+@pytest.fixture
+def data(request, tmp_path):
+    """The unpacked data of a ``Recording``, which is the parameter (``recipes.cases``)."""
+    with request.param.unpacked(tmp_path) as data:
+        yield data

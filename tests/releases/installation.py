@@ -16,12 +16,10 @@ import pytest
 from jepsen_lite.cluster import Address
 from jepsen_lite.waiting import until
 from tools.local_cluster import LocalCluster
-from tools.releases import Release, releases
+from tools.releases import Release, ReleaseUnavailable, releases
 
 WORKING_TREE = Release("", "unreleased")
 """Stands in for the next release, so that the writes and reads of its new features work before it is published."""
-MIDDLE_RELEASES = releases()[1:-1]
-"""Those between the oldest and the newest. CI has only small cases of them."""
 
 TIMEOUT_S = 120
 CONTEXT = "/servlet"
@@ -41,11 +39,9 @@ FLAGS = (
 
 
 def as_cases(chosen):
-    """Return a pytest parameter for each of these releases. Those of the middle releases are repetitions."""
-    return [
-        pytest.param(release, id=release.version, marks=pytest.mark.repetition if release in MIDDLE_RELEASES else ())
-        for release in chosen
-    ]
+    """Return a pytest parameter for each of these releases. Those before the previous one are repetitions."""
+    older = releases()[:-1]
+    return [pytest.param(it, id=it.version, marks=pytest.mark.repetition if it in older else ()) for it in chosen]
 
 
 @dataclass
@@ -91,11 +87,15 @@ class Installation:
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout)
 
+    @property
+    def flags(self):
+        """Those of ``FLAGS`` that this version has."""
+        return [flag for flag in FLAGS if f"flag artemis-node {flag.partition('=')[0]}" in self.declared]
+
     @contextlib.contextmanager
     def node(self, directory, ports, *flags, without=None):
         """Run a single-node cluster on the data in ``directory / "n1"``, and kill it at the end."""
-        known = [flag for flag in FLAGS if f"flag artemis-node {flag.partition('=')[0]}" in self.declared]
-        known = [flag for flag in known if flag.partition("=")[0] != without]
+        known = [flag for flag in self.flags if flag.partition("=")[0] != without]
         cluster = LocalCluster(
             directory,
             addresses=[Address(http_port=ports[0], raft_port=ports[1])],
@@ -107,15 +107,30 @@ class Installation:
         if "flag artemis-node --bootstrap" not in self.declared:
             process.command = tuple(word for word in process.command if word != "--bootstrap")
         with cluster:
-            token_file = cluster.data_dir("n1") / "admin-token"
-            token = token_file.read_text().strip() if token_file.exists() else ""
-            headers = {"x-artemis-timeout-ms": "30000"} | ({"authorization": f"Bearer {token}"} if token else {})
-            with httpx.Client(base_url=cluster.urls["n1"], headers=headers, timeout=TIMEOUT_S, trust_env=False) as http:
+            with self.client_of(cluster, "n1") as node:
                 # 0.1.0 and 0.2.0 are ready up to 0.2 s before they announce their URL, which also takes a revision.
-                until(lambda: cluster.urls["n1"] in http.get(MEMBERS).text, "the node lists itself as a member")
-                yield Node(self, cluster.urls["n1"], cluster.data_dir("n1"), process.log_path, token, http)
+                until(lambda: node.url in node.http.get(MEMBERS).text, "the node lists itself as a member")
+                yield node
             assert process.state == "running", process.log_tail()
             cluster.kill("n1")
+
+    @contextlib.contextmanager
+    def client_of(self, cluster, name):
+        """Yield the ``Node`` for a member that runs this version."""
+        token_file = cluster.data_dir(name) / "admin-token"
+        token = token_file.read_text().strip() if token_file.exists() else ""
+        headers = {"x-artemis-timeout-ms": "30000"} | ({"authorization": f"Bearer {token}"} if token else {})
+        with httpx.Client(base_url=cluster.urls[name], headers=headers, timeout=TIMEOUT_S, trust_env=False) as http:
+            yield Node(self, cluster.urls[name], cluster.data_dir(name), cluster.nodes[name].log_path, token, http)
+
+
+def installation_of(version):
+    """Install a release. Skips the test if the clone lacks it."""
+    (release,) = (each for each in releases() if each.version == version)
+    try:
+        return Installation(release.install())
+    except ReleaseUnavailable as exc:
+        pytest.skip(str(exc))
 
 
 @cache

@@ -10,27 +10,12 @@ import pytest
 
 from jepsen_lite.cluster import free_ports
 from jepsen_lite.waiting import until
+from tests.releases import recipes
+from tests.releases.histories import SIZE_BYTES, SIZE_FLAG, history, outage, run_jobs, set_status
 from tests.releases.installation import Installation
-from tests.releases.writes import instance
-from tools.releases import previous_release, releases
+from tools.releases import previous_release
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
-
-SIZE_BYTES = 8 * 1024 * 1024
-SECRET_URL = "redis://cache.example,password=SECRET"
-
-
-def history(node, **query):
-    def current():
-        found = node.http.get("/api/history", params={"limit": 1_000, **query}).json()
-        return None if "degraded" in found else found
-
-    return until(current)
-
-
-def send(node, action, instances):
-    body = {"instances": instances}
-    assert node.http.post(f"/api/registry/{action}", json=body).json()["response_status"]["status"] == "success"
 
 
 def traffic(node, action):
@@ -38,36 +23,15 @@ def traffic(node, action):
     assert node.http.post(f"/api/{action}", json=body).json()["response_status"]["status"] == "success"
 
 
-def outage(node, service_id, **fields):
-    for action in ("register", "unregister", "register"):
-        send(node, action, [instance(service_id, "a") | {"lease_ttl_ms": 3_600_000, **fields}])
-    assert [each["serving"] for each in history(node, service=service_id)["events"]] == [1, 0, 1]
-
-
-def run_jobs(node, prefix, thousands):
-    """Fill the history with short-lived services, whose eviction frees the ids of their subjects."""
-    for batch in range(thousands):
-        instances = [instance(f"{prefix}-{batch}-{number}", "a") for number in range(1_000)]
-        send(node, "register", instances)
-        send(node, "unregister", instances)
-        history(node, limit=1)
-
-
-def installation_of(version):
-    (release,) = (each for each in releases() if each.version == version)
-    return Installation(release.install())
-
-
 def test_each_version_reads_and_continues_what_the_other_has_recorded(current, tmp_path):
     release = previous_release()
     old, ports = Installation(release.install()), free_ports(2)
-    size = f"--history-bytes={SIZE_BYTES}"
-    with old.node(tmp_path, ports, size) as node:
+    with old.node(tmp_path, ports, SIZE_FLAG) as node:
         run_jobs(node, "first", 10)
         outage(node, "before")
         recorded = {"before": history(node, service="before")["events"]}
 
-    with current.node(tmp_path, ports, size, f"--upgrade-hold={release.version}") as node:
+    with current.node(tmp_path, ports, SIZE_FLAG, f"--upgrade-hold={release.version}") as node:
         assert history(node, service="before")["events"] == recorded["before"]
         outage(node, "upgraded")
         recorded["upgraded"] = history(node, service="upgraded")["events"]
@@ -75,7 +39,7 @@ def test_each_version_reads_and_continues_what_the_other_has_recorded(current, t
         traffic(node, "pull-out")
         assert outages(node)[0]["drained"] == [(False, False, True)]
 
-    with old.node(tmp_path, ports, size) as node:
+    with old.node(tmp_path, ports, SIZE_FLAG) as node:
         assert {name: history(node, service=name)["events"] for name in recorded} == recorded
         traffic(node, "bring-back")
         assert outages(node)[0]["drained"] == [(False, False, False)]
@@ -85,7 +49,7 @@ def test_each_version_reads_and_continues_what_the_other_has_recorded(current, t
         latest, evicted = history(node), history(node, service="first-0-0")
         assert (evicted["events"], evicted["complete_since"] > 0) == ([], True)
 
-    with current.node(tmp_path, ports, size) as node:
+    with current.node(tmp_path, ports, SIZE_FLAG) as node:
         assert {name: history(node, service=name)["events"] for name in recorded} == recorded
         found = history(node)
         assert (found["events"], found["complete_since"]) == (latest["events"], latest["complete_since"])
@@ -103,11 +67,6 @@ def test_each_version_reads_and_continues_what_the_other_has_recorded(current, t
         assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
 
 
-def set_status(node, status, *names):
-    send(node, "register", [instance(name, "a") | {"lease_ttl_ms": 3_600_000, "status": status} for name in names])
-    history(node)
-
-
 def outages(node):
     """For each service, the latest first: whether start and end are unknown, and whether it is open. Then the gaps."""
     found = until(lambda: None if "degraded" in (page := node.http.get("/api/outages").json()) else page)
@@ -118,18 +77,10 @@ def outages(node):
     return periods, found.get("gaps", [])
 
 
-def test_the_file_of_0_8_0_opens_without_its_passwords_and_takes_new_events(current, tmp_path):
-    ports, size = free_ports(2), f"--history-bytes={SIZE_BYTES}"
-    with installation_of("0.8.0").node(tmp_path, ports, size) as node:
-        run_jobs(node, "first", 10)
-        outage(node, "cache", ip=None, port=None, url=SECRET_URL)
-        outage(node, "before")
-        recorded = history(node, service="before")["events"]
-        set_status(node, "up", "early")
-        set_status(node, "down", "early")
-
-    with current.node(tmp_path, ports, size) as node:
-        assert history(node, service="before")["events"] == recorded
+@recipes.cases(recipes.full_history)
+def test_the_file_of_0_8_0_opens_without_its_passwords_and_takes_new_events(data):
+    with data.current.node(data.directory, data.ports, SIZE_FLAG) as node:
+        assert history(node, service="before")["events"] == data.facts["before"]
         assert {each["url"] for each in history(node, service="cache")["events"]} == {"redis://cache.example"}
         periods, (gap,) = outages(node)
         assert (periods["early"], gap["since"]) == ([(True, False, True)], 0)
@@ -140,22 +91,9 @@ def test_the_file_of_0_8_0_opens_without_its_passwords_and_takes_new_events(curr
     assert not (node.data_dir / "history-previous.sqlite").exists()
 
 
-def test_the_outages_have_a_gap_for_each_time_that_0_8_0_ran(current, tmp_path):
-    """After a rollback from 0.9.0, that release has recorded events in the same file, but no outages."""
-    old, ports = installation_of("0.8.0"), free_ports(2)
-    with old.node(tmp_path, ports) as node:
-        set_status(node, "up", "early", "ends", "lasts", "begins", "brief")
-        set_status(node, "down", "early")
-
-    with installation_of("0.9.0").node(tmp_path, ports, "--upgrade-hold=0.8.0") as node:
-        set_status(node, "down", "ends", "lasts")
-
-    with old.node(tmp_path, ports) as node:
-        set_status(node, "down", "begins", "brief")
-        set_status(node, "up", "ends", "brief")
-        brief_ms = history(node, service="brief")["events"][1]["at"]
-
-    with current.node(tmp_path, ports) as node:
+@recipes.cases(recipes.history_after_rollback)
+def test_the_outages_have_a_gap_for_each_time_that_0_8_0_ran(data):
+    with data.current.node(data.directory, data.ports) as node:
         periods, (_, gap) = outages(node)
         assert periods == {
             "early": [(True, False, True)],
@@ -163,11 +101,10 @@ def test_the_outages_have_a_gap_for_each_time_that_0_8_0_ran(current, tmp_path):
             "ends": [(False, True, False)],
             "begins": [(True, False, True)],
         }
-        assert gap["since"] <= brief_ms <= gap["until"]
+        assert gap["since"] <= data.facts["brief_ms"] <= gap["until"]
         assert "gaps" not in history(node)
-        assert (
-            "so outages of that time may be missing" in current.run("artemis", "outages", **node.cli_environment).stderr
-        )
+        printed = data.current.run("artemis", "outages", **node.cli_environment).stderr
+        assert "so outages of that time may be missing" in printed
         set_status(node, "up", "early", "lasts", "begins")
         assert not any(is_open for each in outages(node)[0].values() for _, _, is_open in each)
     assert not (node.data_dir / "history-previous.sqlite").exists()

@@ -84,14 +84,12 @@ class Writer:
     def wait_for_listed(self, service, instance_ids):
         until(lambda: self.listed(service) == instance_ids, f"{service} lists {instance_ids}")
 
-    def both_rounds(self, *, with_sweeps=True):
-        if with_sweeps:
-            self.sweep("fleet-1")
+    def both_rounds(self):
+        self.sweep("fleet-1")
         self.changes("billing", 1)
         self.force_snapshot()
         snapshots = self.snapshots()
-        if with_sweeps:
-            self.sweep("fleet-2")
+        self.sweep("fleet-2")
         self.changes("orders", 2)
         self.wait_for_stale_links()
         assert self.snapshots() == snapshots, "the second round must stay in the log"
@@ -515,7 +513,7 @@ class Writer:
             host.put("/v1/agent/maintenance?enable=false")  # for a release without that route
 
     def members(self, number):
-        (port,) = free_ports(1)  # the learner never starts
+        port = self.exporter_port or free_ports(1)[0]  # the learner never starts
         member = {"id": f"learner-{number}"}
         self.send("POST", "/api/members/change", member | {"change": "add", "address": f"127.0.0.1:{port}"})
         self.send("POST", "/api/members/change", member | {"change": "remove"})

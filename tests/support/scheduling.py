@@ -10,7 +10,6 @@ import pytest
 from xdist.scheduler import LoadScopeScheduling
 
 from artemis.api.config.machine import MIB, cpu_cores, this_machine
-from tools.releases import releases
 
 WORKERS_MAX = 8
 """Each worker collects all tests, and the longest file bounds the run, so more workers would gain little."""
@@ -43,6 +42,7 @@ WAITING_WORKERS = 2
 """Further workers outside the quick tier. They run only ``MOSTLY_WAITING``, and so add little to the peak load."""
 MOSTLY_WAITING = (
     "tests/cluster/shared",
+    "tests/cluster/deploying/test_guide.py",
     "tests/cluster/regions/test_failover.py",
     "tests/cluster/monitoring/test_paging.py",
     "tests/cluster/client/test_client_servers.py",
@@ -59,10 +59,12 @@ MOSTLY_WAITING = (
     "tests/cluster/security/test_workload_recipes.py",
     "tests/cluster/leases/test_lease_ends.py",
     "tests/cluster/leases/test_protection.py",
+    "tests/cluster/console/test_live_pages.py",
+    "tests/cluster/security/test_company_login.py",
+    "tests/cluster/monitoring/test_status_findings.py",
     "tests/cluster/consul/test_consul_patroni.py",
     "tests/cluster/bridge/test_bridge_eureka.py",
     "tests/cluster/consul/test_consul_programs.py",
-    *(release.version for release in releases()[1:-1]),
 )
 """Units of work that use a CPU for at most about a quarter of their time. The longest in CI come first."""
 _GENERAL_WORKERS = pytest.StashKey[int]()
