@@ -14,7 +14,8 @@ from playwright.sync_api import Browser, ConsoleMessage, Page, Request, sync_pla
 
 from jepsen_lite.cluster import HOST
 
-PROGRAMS = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
+PROGRAMS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
+"""The headless shell comes first, because it needs a third of the CPU time of a whole browser."""
 QUIET = ("--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync")
 """Flags that keep Chromium from contacting Google's servers."""
 
@@ -32,7 +33,7 @@ def chromium() -> Iterator[Browser]:
     """A running browser. Raises ``NoBrowser``."""
     program = next(filter(None, map(shutil.which, PROGRAMS)), None)
     if program is None:
-        raise NoBrowser(f"none of {', '.join(PROGRAMS)} is on PATH; Debian has the package chromium")
+        raise NoBrowser(f"none of {', '.join(PROGRAMS)} is on PATH; Debian has the package chromium-headless-shell")
     with sync_playwright() as playwright:
         running = playwright.chromium.launch(executable_path=program, args=list(QUIET))
         try:
