@@ -53,7 +53,7 @@ def supervise(pid, reports):
 
 
 def run_node(request, log):
-    """Take the node's log, environment and arguments, and run the installed script."""
+    """Take the node's log, environment and arguments, and run its script."""
     os.dup2(log, 1)
     os.dup2(log, 2)
     os.close(log)

@@ -1,7 +1,8 @@
 """A pytest plugin that forks the tests' nodes from interpreters that have already imported them (``fork_server.py``).
 
 Imports are nine tenths of the CPU time of a node's start, and the tests start hundreds of nodes. Only a ``NodeProcess``
-that runs the working tree's ``artemis-node`` is forked, unless its surroundings could affect its imports.
+that runs the working tree's ``artemis-node`` or one of ``SCRIPTS`` is forked, unless its surroundings could affect its
+imports.
 """
 
 import itertools
@@ -25,7 +26,14 @@ from tests.support import fork_server
 from tests.support.processes import is_running, signal_unless_gone
 
 SERVERS = 3
-"""A fork inherits the hash seed. Servers take turns, so that three members iterate over sets in different orders."""
+"""A fork inherits the hash seed. Servers take turns, so that three members iterate over sets in different orders.
+
+The quick tier has only one, because it starts too few nodes to repay more.
+"""
+SCRIPTS = [
+    Path(__file__).with_name(f"{name}_node.py") for name in ("small_log", "small_queue", "small_sizes", "unsynced")
+]
+"""Programs that import a node, change it and run it. They are started with ``python -P``."""
 NEW_INTERPRETER = {"NEW_INTERPRETER": "1"}
 """The environment for a test of what happens during a node's imports. Any further variable rules out a fork."""
 
@@ -103,26 +111,36 @@ def surroundings(environment):
     return variables, Path.cwd(), resource.getrlimit(resource.RLIMIT_NOFILE)
 
 
+def node_script(command):
+    """Return the script of a node and its arguments, or None if ``command`` runs anything else."""
+    if [command[0]] == node_command():
+        return command
+    is_script = any(list(command[:3]) == [sys.executable, "-P", str(script)] for script in SCRIPTS)
+    return command[2:] if is_script else None
+
+
 @pytest.fixture(scope="session", autouse=True)
-def _fork_nodes():
+def _fork_nodes(pytestconfig):
     if sys.platform != "linux":  # elsewhere, system libraries do not survive a fork
         yield
         return
 
     usual = surroundings(inherited_environment())
     new_interpreter = NodeProcess.launch
-    servers, turns, lock = [], itertools.count(), threading.Lock()
+    servers, lock = {}, threading.Lock()
+    turns = itertools.cycle(range(1 if pytestconfig.option.tier == "quick" else SERVERS))
 
     def launch(node, command, environment, log):
-        if [command[0]] != node_command() or surroundings(environment) != usual:
+        script = node_script(command)
+        if script is None or surroundings(environment) != usual:
             return new_interpreter(node, command, environment, log)
         with lock:
-            if not servers:
-                servers.extend(ForkServer(environment) for _ in range(SERVERS))
-            return servers[next(turns) % SERVERS].fork(command, environment, log)
+            if (turn := next(turns)) not in servers:
+                servers[turn] = ForkServer(environment)
+            return servers[turn].fork(script, environment, log)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(NodeProcess, "launch", launch)
         yield
-    for server in servers:
+    for server in servers.values():
         server.close()

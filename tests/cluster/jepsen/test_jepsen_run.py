@@ -11,6 +11,7 @@ from jepsen_lite.cluster import Cluster
 from jepsen_lite.history import load
 from jepsen_lite.report import summary
 from jepsen_lite.run import Settings, run
+from tests.support.forked_nodes import NEW_INTERPRETER
 from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -25,7 +26,8 @@ SMALL_LOG_NODE = [sys.executable, "-P", str(ROOT / "tests" / "support" / "small_
 def test_a_short_run_is_valid(tmp_path: Path, workers: int) -> None:
     """Nodes that were away come back by a snapshot; without one installed the run has not shown it."""
     history = tmp_path / "history.jsonl"
-    cluster = Cluster(tmp_path, command=SMALL_LOG_NODE, arguments=[f"--readers={workers}"])
+    # A fork would be back too soon to need a snapshot.
+    cluster = Cluster(tmp_path, command=SMALL_LOG_NODE, arguments=[f"--readers={workers}"], environment=NEW_INTERPRETER)
     with cluster:
         verdict = run(cluster, Settings(seed=SEED, seconds=SECONDS), history)
     assert verdict.result == "valid", f"seed {SEED}, {history}\n{summary(load(history), verdict)}"
