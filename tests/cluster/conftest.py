@@ -5,8 +5,10 @@ from __future__ import annotations
 import itertools
 import shlex
 from collections.abc import AsyncIterator, Iterator
+from unittest import mock
 
 import pytest
+import trustme
 
 from artemis.api.programs.cli import tools
 from jepsen_lite.cluster import Cluster
@@ -20,6 +22,21 @@ _numbers = itertools.count(1)
 @pytest.fixture(scope="session")
 def anyio_backend() -> str:
     return "asyncio"
+
+
+@pytest.fixture(scope="session")
+def unused_authority(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """The certificate file of a CA that has signed nothing."""
+    path = str(tmp_path_factory.mktemp("authority") / "ca.pem")
+    trustme.CA().cert_pem.write_to_path(path)
+    return path
+
+
+@pytest.fixture(autouse=True)
+def _no_public_authorities(unused_authority: str) -> Iterator[None]:
+    """Loading them takes 20 ms in each ``httpx.get``, which tests call in loops, and no test calls a public server."""
+    with mock.patch("certifi.where", return_value=unused_authority):
+        yield
 
 
 @pytest.fixture(scope="module")
