@@ -4,13 +4,20 @@ import pytest
 
 from tests.cluster.xds.scenario import Scenario
 from tests.support.environment import require
-from tests.support.grpc_callers import build_callers
+from tests.support.grpc_callers import build_caller
 
 
 @pytest.fixture(scope="session")
 def caller_commands(once_per_run, tmp_path_factory):
+    """The command of each language's caller, which is built on first use."""
     require("envoy")
-    return once_per_run("grpc-callers", lambda: build_callers(tmp_path_factory.mktemp("grpc-callers")))
+
+    class Commands(dict):
+        def __missing__(self, language):
+            name = f"grpc-{language}"
+            return once_per_run(name, lambda: build_caller(language, tmp_path_factory.mktemp(name)))
+
+    return Commands()
 
 
 @pytest.fixture

@@ -217,7 +217,8 @@ def test_callers_outlive_the_xds_process(scenario, monkeypatch, languages):
     assert scenario.failures() == []
 
 
-def test_a_secure_cluster_serves_only_those_with_a_valid_certificate_and_token(scenario, monkeypatch):
+@with_languages
+def test_a_secure_cluster_serves_only_those_with_a_valid_certificate_and_token(scenario, monkeypatch, languages):
     folder = scenario.directory / "cluster"
     scenario.artemis(f"tls init {folder} n1={HOST}:8443")
     for name in ("billing", "edge", "former"):
@@ -264,13 +265,14 @@ def test_a_secure_cluster_serves_only_those_with_a_valid_certificate_and_token(s
 
     scenario.start_grpc_callers(bootstrap("billing"), languages=["python", "go"])
     (folder / "token").write_text(json.loads(scenario.artemis("token create shop --right read --json"))["token"])
-    store = folder / "truststore"
-    keytool = ["keytool", "-importcert", "-noprompt", "-file", folder / "ca.pem", "-keystore", store]
-    subprocess.run([*keytool, "-storepass", "changeit"], check=True, timeout=120)
-    scenario.environment["JAVA_TOOL_OPTIONS"] += (
-        f" -Djavax.net.ssl.trustStore={store} -Djavax.net.ssl.trustStorePassword=changeit"
-    )
-    for language in LANGUAGES:
+    if "java" in languages:
+        store = folder / "truststore"
+        keytool = ["keytool", "-importcert", "-noprompt", "-file", folder / "ca.pem", "-keystore", store]
+        subprocess.run([*keytool, "-storepass", "changeit"], check=True, timeout=120)
+        scenario.environment["JAVA_TOOL_OPTIONS"] += (
+            f" -Djavax.net.ssl.trustStore={store} -Djavax.net.ssl.trustStorePassword=changeit"
+        )
+    for language in languages:
         command = f"xds-bootstrap --language {language}"
         if language in ("python", "go"):
             command += f" --ca-file {folder / 'ca.pem'}"
