@@ -35,9 +35,10 @@ class Program:
         line = re.search(r"^# Node flags: (.*)$", self.path.read_text("utf-8"), re.MULTILINE)
         return tuple(line[1].split()) if line else ()
 
-    def uses_working_tree(self, release):
-        """Whether a change to the product can affect the result on this release."""
-        return release == WORKING_TREE or "WORKING_TREE_BIN" in self.path.read_text("utf-8")
+    def runs_in_ci(self, release):
+        """Whether a change to the product can affect the result, and ``tests/cluster/shared`` has no such test."""
+        is_upgrade = "WORKING_TREE_BIN" in self.path.read_text("utf-8")
+        return is_upgrade or (release == WORKING_TREE and self.path.parent.name != "wrapper")
 
     def expected_result(self, release):
         if self.difference and self.difference["release"] == release.version:

@@ -17,7 +17,7 @@ RUNS = [
         release,
         program,
         id=f"{release.version}-{program.name}",
-        marks=() if program.uses_working_tree(release) else pytest.mark.repetition,
+        marks=() if program.runs_in_ci(release) else pytest.mark.repetition,
     )
     for release in (previous_release(), WORKING_TREE)
     for program in PROGRAMS

@@ -80,7 +80,8 @@ def test_a_late_hold_is_reported_by_reload_status_restore_and_log(current, tmp_p
         assert Writer(node).listed("stock") == {"a"}
 
 
-@pytest.mark.parametrize("command", ["snapshot restore", "recover"])
+@pytest.mark.ci_sample(1)
+@pytest.mark.parametrize("command", ["recover", "snapshot restore"])
 def test_a_restore_without_the_hold_warns_and_its_advice_keeps_the_way_back(command, current, tmp_path):
     ports, backup = free_ports(2), tmp_path / "artemis.backup"
     with current.node(tmp_path, ports, f"--upgrade-hold={PREVIOUS.version}") as node:

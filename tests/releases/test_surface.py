@@ -71,6 +71,7 @@ def planted_breaks(comparisons, tmp_path_factory):
     return surface.breaks(comparison.old_surface, facts)
 
 
+@pytest.mark.repetition(of="releases/test_removals.py::test_a_documented_name_may_go_only_if_a_step_has_it")
 @pytest.mark.parametrize("fact", RENAMES.values(), ids=lambda fact: f"{previous_release().version}-{fact}")
 def test_a_planted_removal_is_reported(planted_breaks, fact):
     assert fact in unaccepted(previous_release(), planted_breaks)
