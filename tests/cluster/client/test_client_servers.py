@@ -108,6 +108,7 @@ def test_the_first_task_of_each_celery_worker_gets_current_data(run, client, ser
         assert json.loads(path.read_text()) == ["http://new.test/", "green", False, False]
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("rule", [None, "canary"])
 def test_workers_that_pick_only_once_reach_every_instance(client, service, rule):
     """As with Celery's ``--max-tasks-per-child=1``."""
@@ -142,7 +143,7 @@ def app(environ, start_response):
 """
 
 
-@pytest.mark.ci_sample(2)
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize(
     ("worker", "patch"), [("gevent", PATCH), ("gevent", ""), ("gthread", ""), ("sync", "")], ids=lambda each: each[:7]
 )
@@ -226,6 +227,7 @@ client.close()
 """
 
 
+@pytest.mark.ci_sample(3)
 @pytest.mark.parametrize(
     ("order", "output"),
     [
@@ -355,7 +357,7 @@ class Caller(threading.Thread):
                 time.sleep(0.02)
 
 
-@pytest.mark.ci_sample(3)
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize(
     ("command", "workers", "extra"),
     [
@@ -424,7 +426,7 @@ def test_a_reload_behind_a_unix_socket_leaves_no_gap_and_no_instance_that_is_pul
         assert len(workers()) == 1
 
 
-@pytest.mark.ci_sample(2)
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("extra", ["", HIDDEN_MASTER], ids=["visible", "hidden"])
 @pytest.mark.parametrize("send", [os.kill, os.killpg], ids=["to the master", "to all"])
 def test_a_gunicorn_that_stops_is_unlisted_while_it_still_serves(run, client, service, port, send, extra):

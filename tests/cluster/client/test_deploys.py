@@ -304,7 +304,7 @@ GUNICORNS = [*HOOKS, "gunicorn-lifespan"]
 SUPERVISED = [*GUNICORNS, "uvicorn-workers", "uvicorn-0.35-workers"]
 STREAMING = ["uvicorn", "uvicorn-workers", "uvicorn-0.35-workers", "gunicorn-lifespan", "gunicorn-uvicorn"]
 SEQUENCES = {
-    "stop": (stop, KINDS, ["uvicorn-workers", "uvicorn-0.28"]),
+    "stop": (stop, KINDS, ["uvicorn-workers"]),
     "stop-all": (partial(stop, send=os.killpg), KINDS, ["gunicorn-gthread"]),
     "streams": (stop_while_streaming, STREAMING, ["uvicorn"]),
     "streams-stop-all": (partial(stop_while_streaming, send=os.killpg), STREAMING, ["gunicorn-uvicorn"]),
@@ -319,9 +319,9 @@ SEQUENCES = {
     "nginx": (switch_behind_nginx, KINDS, ["gunicorn"]),
     "shared-nginx": (share_nginx, KINDS, ["uvicorn"]),
     "wrong-port": (listen_elsewhere, KINDS, ["gunicorn"]),
-    "reused-address": (reuse_address, KINDS, ["gunicorn-asgi", "uvicorn-0.29-workers"]),
+    "reused-address": (reuse_address, KINDS, ["gunicorn-asgi"]),
 }
-"""The steps of each sequence, the servers that support it, and those that CI runs it with. CI has every server."""
+"""The steps of each sequence, the servers that support it, and those that CI runs it with. CI has every worker."""
 CASES = [
     pytest.param(sequence, name, marks=() if name in in_ci else pytest.mark.repetition)
     for sequence, (_, names, in_ci) in SEQUENCES.items()

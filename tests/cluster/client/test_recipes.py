@@ -150,7 +150,7 @@ def check_drain(site, server, send=os.kill):
     assert "Traceback" not in site.log
 
 
-@pytest.mark.ci_sample(2)
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize(
     ("application", "options", "prelude"),
     [
@@ -173,6 +173,7 @@ def test_gunicorn_is_one_instance_that_a_reload_does_not_touch(site, application
         check_drain(site, master)
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize("server", ["hook", "gunicorn", "uvicorn"])
 def test_a_release_that_fails_to_import_is_never_listed(site, server):
     (site.directory / "hold").touch()
@@ -372,6 +373,7 @@ print("keepalive", [each.cfg.keepalive for each in workers], flush=True)
     assert set(re.findall(r"\d+", "".join(re.findall(r"keepalive \[.*", site.log)))) == {"5"}
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("server", ["hook", "uvicorn"])
 def test_a_server_that_has_restarted_after_a_crash_is_unlisted_before_its_drain(site, server):
     def start():
@@ -456,6 +458,7 @@ def test_the_last_worker_of_uvicorn_unlists_it_before_the_drain(site):
         check_drain(site, server)
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("server", ["uvicorn", "gunicorn"])
 def test_asgi_workers_share_an_instance_that_stays_in_traffic_during_a_reload(site, server):
     check = "checks=[__import__('artemis.client').client.Check(type='tcp', interval_ms=1000)]"

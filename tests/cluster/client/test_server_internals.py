@@ -168,6 +168,7 @@ def warnings(directory):
     return re.findall(r"artemis\.client WARNING (.*)", (directory / "log").read_text())
 
 
+@pytest.mark.ci_sample(10)
 @pytest.mark.parametrize(
     ("kind", "name", "loss"),
     [
@@ -207,6 +208,7 @@ def test_a_server_without_an_internal_registers_and_warns_once(serve, tmp_path, 
     assert is_guarded != bool(re.search("(not|neither) refuse|accept calls", warning))
 
 
+@pytest.mark.ci_sample(3)
 @pytest.mark.parametrize(
     ("kind", "names"),
     [

@@ -44,15 +44,18 @@ def mounts_below(directory: Path) -> list[str]:
     return [line for line in Path("/proc/self/mounts").read_text().splitlines() if str(directory) in line]
 
 
-def test_nothing_acknowledged_is_lost_in_a_power_cut(tmp_path: Path) -> None:
+@pytest.mark.ci_sample(1)
+@pytest.mark.parametrize("rounds", [3, 1])
+def test_nothing_acknowledged_is_lost_in_a_power_cut(tmp_path: Path, rounds: int) -> None:
     """These nodes take snapshots all the time, so that cuts also meet them."""
-    code, output = powercut(tmp_path, rounds=3, program="small_log_node.py")
+    code, output = powercut(tmp_path, rounds=rounds, program="small_log_node.py")
     assert code == EXIT_CODES["valid"], output
-    assert "round 3: " in output
+    assert f"round {rounds}: " in output
     assert mounts_below(tmp_path) == []
     assert list(tmp_path.rglob("*.img")) == []
 
 
+@pytest.mark.repetition(of="cluster/consensus/test_fsync_audit.py::test_a_node_that_does_not_sync_is_found")
 @pytest.mark.tools
 def test_a_node_that_does_not_sync_is_found(tmp_path: Path) -> None:
     """The first cut shows it: acknowledged writes are gone, or what is left of the files cannot be started from."""

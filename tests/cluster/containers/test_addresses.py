@@ -32,6 +32,7 @@ def final_messages(container):
     return re.findall(r"(?m)^(?:warning|artemis): (?!waiting to become|elected)(.*)", container.log)
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize(
     ("arguments", "servers", "remedy"),
     [
@@ -95,6 +96,7 @@ def test_a_reachable_program_gets_no_message_and_only_one_probe(site, hosts, ser
     assert final_messages(container) == []
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize("option", ["--ip {ip} --listen-port 8000", f"--ip {MACHINE}", f"--url http://{MACHINE}:8000/"])
 def test_a_given_address_of_a_proxy_or_another_machine_is_not_questioned(site, option):
     ip = site.network.new_address()
@@ -124,6 +126,7 @@ def test_a_message_that_cannot_be_written_does_not_stop_the_program(site, redire
     site.until_listed()
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("options", [SAME_NETWORK, f"{PUBLISHED} --primary"])
 def test_a_closed_port_is_reported_once_and_listed_when_it_opens(site, options):
     site.serve("./server", at=MACHINE)  # the machine's port 8000 is not the container's

@@ -277,11 +277,6 @@ needs_curl = pytest.mark.needs("curl")
 
 
 @needs_curl
-def test_the_commands_of_the_readme_work_in_their_order(terminal: Callable[..., Terminal], tmp_path: Path) -> None:
-    Reader(terminal, tmp_path).follow_the_quick_start()
-
-
-@needs_curl
 @pytest.mark.slow
 def test_the_tutorial_runs_after_the_quick_start(terminal: Callable[..., Terminal], tmp_path: Path) -> None:
     reader = Reader(terminal, tmp_path)

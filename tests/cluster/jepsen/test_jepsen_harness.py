@@ -42,6 +42,7 @@ def test_a_sound_cluster_is_valid(tmp_path: Path) -> None:
     assert verdict.result == "valid", (verdict.anomalies[:5], verdict.reasons)
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize(("bug", "anomaly"), [("forget", "lost"), ("stale", "stale-read"), ("invent", "phantom")])
 def test_a_planted_defect_is_found(tmp_path: Path, bug: str, anomaly: str) -> None:
     with fake_cluster(tmp_path, bug) as cluster:

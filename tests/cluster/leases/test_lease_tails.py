@@ -47,7 +47,7 @@ def test_c16_no_living_instance_disappears_when_leaders_are_killed(tmp_path: Pat
     assert result == "valid", text
 
 
-@pytest.mark.ci_sample(1)
+@pytest.mark.repetition(of="simulation/test_lease_tails.py::test_the_tails_see_wrong_deadlines")
 @pytest.mark.tools
 @pytest.mark.parametrize(("shifted_ms", "found"), [(1600, "late: at"), (-500, "early: at")])
 def test_leases_that_end_too_early_or_too_late_are_found(tmp_path: Path, shifted_ms: int, found: str) -> None:

@@ -15,6 +15,7 @@ from artemis.api.service.history.disk import FILE_NAME
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.waiting import TRANSIENT, until
 from tests.cluster.calls import checked
+from tests.support import small_log_node
 from tests.support.backends import backend
 from tests.support.command_line import ARTEMIS, Done
 from tests.support.console import HOSTILE, Elements
@@ -23,7 +24,7 @@ from tools.browser import NoBrowser, chromium, new_page
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 FLAGS = ["--consul", f"--consul-trusted-proxies={HOST}", "--check-networks=127.0.0.0/8", "--no-rate-limiting"]
-SMALL_LOG = [sys.executable, "-m", "tests.support.small_log_node"]
+SMALL_LOG = [sys.executable, "-P", small_log_node.__file__]
 
 
 class Site:
@@ -410,6 +411,9 @@ def bury(site):
         outages(site)
 
 
+@pytest.mark.repetition(
+    of="cluster/monitoring/test_history.py::test_a_removal_and_a_return_outlast_the_changes_of_other_services"
+)
 def test_each_of_four_outages_is_one_click_from_the_overview_after_100_000_other_changes(tmp_path, capsys):
     arguments = ["--no-rate-limiting", "--access=enforce", "--region=local"]
     try:

@@ -138,7 +138,9 @@ class Machine(ExitStack):
         return self.cluster.nodes["n1"].state == "running"
 
 
-@pytest.mark.ci_sample(1)
+@pytest.mark.repetition(
+    of="cluster/monitoring/test_history_small_disk.py::test_writes_succeed_whenever_they_would_without_the_history"
+)
 @pytest.mark.parametrize("state", ["read", "long log", "idle", "stopped"])
 @on_volume(240)
 def test_the_history_gives_way_when_another_file_takes_the_rest_at_once(state):

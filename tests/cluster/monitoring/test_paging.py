@@ -254,6 +254,7 @@ def stop_in_orderly_ways(cluster, watch, run):
     artemis(cluster, "wait", "standby")
 
 
+@pytest.mark.repetition(of="property/test_outage_rules.py::test_pager_status_overview_and_list_follow_the_table")
 def test_a_crash_and_an_expiry_beside_a_drained_machine_page_and_orderly_stops_do_not(tmp_path):
     (config,) = snippets("Prometheus", PAGE)
     cluster = Cluster(tmp_path / "cluster", arguments=["--region=local"])
@@ -287,6 +288,7 @@ def test_a_crash_and_an_expiry_beside_a_drained_machine_page_and_orderly_stops_d
         watch.wait_for_pages({each: ["firing", "resolved"] for each in outages})
 
 
+@pytest.mark.repetition(of="unit/configs/test_alerts.py::test_one_cluster_does_not_hide_another")
 def test_one_of_two_clusters_loses_its_quorum(tmp_path):
     (config,), (members,) = snippets("Prometheus", PAGE), snippets("Several clusters", PAGE)
     config, replaced = re.subn(r"    static_configs: &members\n.*\n", members, config)

@@ -69,7 +69,7 @@ class Load:
 
 
 @pytest.mark.ci_sample(1)
-@pytest.mark.parametrize(("size", "secure"), [(3, False), (5, True)])
+@pytest.mark.parametrize(("size", "secure"), [(5, True), (3, False)])
 @pytest.mark.slow
 async def test_c30_a_slow_node_refuses_what_does_not_fit_and_holds_up_nobody(
     tmp_path: Path, service: str, size: int, secure: bool

@@ -106,6 +106,7 @@ def test_a_new_cluster_has_the_whole_record(aged, run, monkeypatch, tmp_path, co
             comparisons.COMPARISONS[name](run, aged.record)
 
 
+@pytest.mark.repetition(of="cluster/real_size/test_real_size.py::test_a_new_cluster_has_the_whole_record")
 def test_the_old_fault_of_recover_is_detected(aged, run, monkeypatch, tmp_path):
     shutil.copytree(aged.survivor, tmp_path / "n1")
     recover_only_the_start_of_the_log(monkeypatch)

@@ -29,7 +29,9 @@ GRANTS = "--right register --read-service db* --locks jobs/ --read-keys config/"
 
 
 @pytest.fixture(
-    scope="module", params=[pytest.param(0, marks=pytest.mark.repetition), 2], ids=["one process", "workers"]
+    scope="module",
+    params=[1, *(pytest.param(count, marks=pytest.mark.repetition) for count in (0, 2))],
+    ids="{} workers".format,
 )
 def cluster(request, tmp_path_factory):
     arguments = ["--access=enforce", f"--readers={request.param}"]

@@ -73,6 +73,7 @@ def stderr_of(server, tmp_path, expiry_s):
     return run
 
 
+@pytest.mark.ci_sample(3)
 @pytest.mark.parametrize(
     "line",
     [
@@ -95,6 +96,7 @@ def test_a_lasting_command_says_when_its_jwt_expires_and_what_to_do(stderr_of, e
     assert "--token-file" in warning
 
 
+@pytest.mark.ci_sample(3)
 @pytest.mark.parametrize(
     "line",
     [

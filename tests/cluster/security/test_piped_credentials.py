@@ -28,6 +28,7 @@ def run(tmp_path_factory):
         yield run
 
 
+@pytest.mark.ci_sample(3)
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "line",

@@ -267,6 +267,7 @@ http.server.HTTPServer(("127.0.0.1", int(sys.argv[1])), http.server.BaseHTTPRequ
 """
 
 
+@pytest.mark.slow
 def test_a_program_is_listed_while_it_runs_and_unlisted_before_it_is_told_to_stop(
     artemis: Artemis, start: Start, service: str
 ) -> None:

@@ -279,6 +279,7 @@ def test_a_child_that_stays_is_stopped(start, client, service, tmp_path, event, 
     assert ("stopping what the program has left behind" in errors(tmp_path)) == (event != "revoke")
 
 
+@pytest.mark.ci_sample(1)
 @slow
 @pytest.mark.parametrize("exit_code", [0, 3])
 def test_an_idle_child_keeps_the_lock_until_it_ends(start, client, service, tmp_path, exit_code):
@@ -341,6 +342,7 @@ def test_a_daemon_does_not_end_the_wait_for_a_chain_of_short_lived_processes(sta
     assert (tmp_path / "log").read_text() == "0\n"
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "policy", "survivors"),
@@ -362,6 +364,7 @@ def test_the_user_decides_about_leftovers(start, client, service, tmp_path, comm
     assert not is_taken(client, f"primary/{service}")
 
 
+@pytest.mark.ci_sample(1)
 @slow
 @pytest.mark.parametrize("command", ["lock", "run --primary"])
 def test_an_explicit_wait_covers_idle_leftovers_of_a_failed_program(start, client, service, tmp_path, command):
@@ -417,7 +420,7 @@ def test_wait_all_holds_the_lock_for_a_daemon(start, client, service, tmp_path, 
     assert (wrapper.wait(60), is_running(daemon), is_taken(client, service)) == (exit_code, False, False)
 
 
-@pytest.mark.ci_sample(3)
+@pytest.mark.ci_sample(2)
 @slow
 @pytest.mark.parametrize("end", ["finish", "terminate", "revoke"])
 @pytest.mark.parametrize("detach", ["", "setsid"])
@@ -465,7 +468,7 @@ def test_a_primary_that_crashes_leaves_nothing_behind(start, client, service, tm
 # The wrapper's surroundings
 
 
-@pytest.mark.sample(1)
+@slow
 @pytest.mark.parametrize("command", ["lock", "run --primary"])
 @pytest.mark.parametrize("helper", ["watchdog.py", "witness.py"])
 def test_a_program_does_not_start_without_its_helpers(start, client, service, tmp_path, command, helper):
@@ -553,6 +556,7 @@ def test_lock_waits_for_a_leader(start, cluster, client, service, tmp_path):
     assert [each.wait(60) for each in waiters] == [0, 0]
 
 
+@pytest.mark.slow
 def test_lock_does_not_wait_for_ever_at_a_wrong_address(start):
     wrapper = start("lock", "job", "--timeout", "0.2s", "--server", f"{HOST}:{free_ports(1)[0]}", "--", "true")
     assert wrapper.wait(60) == 3

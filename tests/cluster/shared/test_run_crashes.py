@@ -50,6 +50,7 @@ def artemis(*arguments):
     return subprocess.run([ARTEMIS, *arguments], capture_output=True, text=True, check=False).stdout
 
 
+@pytest.mark.ci_sample(3)
 @pytest.mark.sample(1)
 @MODES
 @pytest.mark.parametrize("number", [SIGABRT, SIGKILL, SIGTERM, SIGHUP], ids=lambda number: number.name)
@@ -59,6 +60,7 @@ def test_a_fatal_signal_for_the_program_alone_is_a_crash(run, outcome, mode, num
     assert (wrapped.wait(), outcome()) == (128 + number, (f"signal {number.name}", True))
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.slow
 @MODES
 def test_a_failure_after_a_reload_is_a_crash_until_it_is_dismissed(run, outcome, service, mode):
@@ -80,6 +82,7 @@ def test_a_primary_reports_its_crash_before_its_leftovers_have_ended(run, outcom
     assert (wrapped.wrapper.poll(), outcome()) == (None, ("exit status 3", True))
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.slow
 @MODES
 @pytest.mark.parametrize(("status", "options"), [(0, ()), (3, ("--no-crash-report",))])
@@ -89,7 +92,8 @@ def test_success_and_the_failure_of_a_job_are_no_crash(run, outcome, mode, statu
     assert (wrapped.wait(), outcome()) == (status, ("", False))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.ci_sample(4)
+@pytest.mark.slow
 @MODES
 @pytest.mark.parametrize("to", ["group", "wrapper"])
 @pytest.mark.parametrize(
@@ -101,6 +105,7 @@ def test_a_requested_stop_is_no_crash(run, outcome, mode, to, number, traits):
     assert (wrapped.wait(), outcome()) == (128 + number, ("", False))
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["--url=worker://127.0.0.1/", "--primary"])
 def test_ctrl_c_is_no_crash(client, service, serving, outcome, tmp_path, mode):

@@ -32,10 +32,11 @@ open("pid", "w").write(f"{os.getpid()}\\n")
 while (number := signal.sigwait(wanted)) != signal.SIGUSR2:
     open("signals", "a").write(f"{signal.Signals(number).name}\\n")
 """
+RUNS = ("run", "run --primary")
 UNTIL_READY = "for n in $(seq 3000); do test -e ready && break; sleep 0.02; done"
 
 
-@pytest.fixture(params=["flock", "lock", "run", pytest.param("run --primary", marks=pytest.mark.repetition)])
+@pytest.fixture(params=["flock", "lock", *(pytest.param(each, marks=pytest.mark.repetition) for each in RUNS)])
 def kind(request):
     return request.param
 
@@ -115,6 +116,7 @@ def test_a_script_gives_the_same_result(wrapper, script, expected):
     assert bash(script.replace("W ", f"{wrapper} ")) == expected
 
 
+@pytest.mark.parametrize("kind", ["flock", "lock", "run", pytest.param("run --primary", marks=pytest.mark.repetition)])
 @pytest.mark.parametrize(("target", "name"), [("group", "SIGHUP"), ("group", "SIGWINCH"), ("each process", "SIGHUP")])
 def test_a_signal_for_the_whole_job_arrives_once(wrapper, kind, tmp_path, target, name):
     command = with_default_signals(*shlex.split(wrapper), sys.executable, "-c", RECORDER)
@@ -144,12 +146,14 @@ def test_a_signal_for_the_whole_job_arrives_once(wrapper, kind, tmp_path, target
         process.wait(60)
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("kind", ["lock", "run", "run --primary"])
 def test_sigwinch_is_forwarded(wrapper):
     program = "sh -c 'trap \"echo resized; exit\" WINCH; touch ready; for n in $(seq 600); do sleep 0.1; done'"
     assert bash(f"{wrapper} {program} & {UNTIL_READY}; kill -WINCH $!; wait") == "resized\n"
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("kind", ["lock", "run", "run --primary"])
 def test_sigint_for_a_background_command_runs_the_cleanup_of_its_program(wrapper):
     code = "import time\ntry: open('ready', 'w'); time.sleep(100)\nfinally: print('clean')"
@@ -158,6 +162,7 @@ def test_sigint_for_a_background_command_runs_the_cleanup_of_its_program(wrapper
     assert bash(script) == "clean\n130\n"
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("kind", ["lock", "run", "run --primary"])
 def test_under_nohup_sigint_for_a_background_command_acts_as_sigterm(wrapper):
     program = "sh -c 'trap \"echo terminated; exit 5\" TERM; touch ready; for n in $(seq 600); do sleep 0.1; done'"
@@ -273,6 +278,7 @@ def test_a_program_starts_with_the_terminal_only_if_the_whole_job_waits_for_it(w
         assert place in terminal.expect("prompt>")
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("kind", ["lock"])
 @pytest.mark.parametrize("name", ["TERM", "INT", "KILL"])
 def test_kill_0_spares_the_caller_also_in_a_terminal(wrapper, tmp_path, name):
@@ -315,6 +321,7 @@ def test_ctrl_c_ends_a_loop_of_the_shell(wrapper, tmp_path):
         terminal.expect("status 130")
 
 
+@pytest.mark.parametrize("kind", ["flock", "lock", "run", pytest.param("run --primary", marks=pytest.mark.repetition)])
 def test_ctrl_z_stops_the_job_and_fg_continues_it(wrapper, tmp_path):
     with Terminal(tmp_path) as terminal:
         terminal.type(f"{wrapper} sh -c 'echo $$ > pid; read line; echo got $line; exit 7'\n")

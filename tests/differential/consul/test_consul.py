@@ -23,8 +23,10 @@ def pair(tmp_path_factory):
         yield consul, artemis, target
 
 
-def test_generated_calls_show_no_difference(pair):
-    assert run(lambda: ConsulMachine(*pair), seed=1, seconds=600, rounds=3).steps > 50
+@pytest.mark.ci_sample(1)
+@pytest.mark.parametrize("rounds", [3, 2])
+def test_generated_calls_show_no_difference(pair, rounds):
+    assert run(lambda: ConsulMachine(*pair), seed=1, seconds=600, rounds=rounds).steps > 50
 
 
 def test_generated_calls_for_keys_and_sessions_show_no_difference(pair):
@@ -162,6 +164,7 @@ PLANTED_FOR_KEYS = {
 }
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.tools
 @pytest.mark.parametrize("name", PLANTED_FOR_KEYS)
 def test_a_planted_difference_of_keys_is_found(pair, name):

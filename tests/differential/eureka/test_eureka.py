@@ -30,13 +30,15 @@ def theirs(tmp_path_factory):
         yield send
 
 
-def test_a_node_responds_as_eureka_does(theirs, tmp_path):
+@pytest.mark.ci_sample(1)
+@pytest.mark.parametrize("rounds", [4, 2])
+def test_a_node_responds_as_eureka_does(theirs, tmp_path, rounds):
     with machine.artemis(tmp_path) as ours:
-        totals = run(lambda: machine.EurekaMachine(theirs, ours), seed=SEED, seconds=600, rounds=4)
+        totals = run(lambda: machine.EurekaMachine(theirs, ours), seed=SEED, seconds=600, rounds=rounds)
     assert totals.steps > 30
 
 
-@pytest.mark.ci_sample(2)
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("name", PLANTED)
 def test_a_planted_difference_is_found(theirs, monkeypatch, name):
     monkeypatch.setattr(*PLANTED[name])
