@@ -94,7 +94,7 @@ BUGS = {
 """By name: the function with the text to replace and its replacement, and the view that must show the bug."""
 
 
-@pytest.mark.ci_sample(4)
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize("bug", BUGS)
 def test_a_planted_bug_is_found(monkeypatch, bug):
     edit, view = BUGS[bug]

@@ -103,6 +103,7 @@ def test_with_one_family(plane):
     assert_same_responses(plane, ["IPv4"])
 
 
+@pytest.mark.repetition(of="kubernetes/test_fake.py::test_with_one_family")
 @pytest.mark.usefixtures("plane")  # skips if the programs are missing
 def test_with_two_families(tmp_path):
     # The ranges are large, so that an address that was given up is not drawn again by chance.

@@ -117,6 +117,9 @@ class Writes:
             )
 
 
+@pytest.mark.repetition(
+    of="kubernetes/test_members.py::test_after_two_volumes_are_lost_the_survivor_serves_and_the_manual_recovers_and_restores"
+)
 def test_upgrades_a_lost_volume_and_scaling_never_cost_the_quorum(plane, namespace, kubelet):
     """Whenever pods have stopped, the others must commit a write before any is replaced."""
     writes = Writes(kubelet)

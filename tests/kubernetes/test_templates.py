@@ -67,6 +67,7 @@ def test_the_chart_works_as_a_dependency(tmp_path):
     assert rendered({"artemis": {"enabled": False}}, chart=tmp_path) == {}
 
 
+@pytest.mark.slow
 def test_the_service_for_clients_reaches_xds():
     objects = rendered({"xds": {"enabled": True}})
     assert {"name": "xds", "port": 8502, "targetPort": "xds"} in objects["Service", "artemis"]["spec"]["ports"]
@@ -74,7 +75,7 @@ def test_the_service_for_clients_reaches_xds():
     assert {"name": "xds", "containerPort": config_of(objects, "10.0.0.1").xds_listen.port} in member["ports"]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "kind", "port"), [("withoutClientCertificates", "tls", 8503), ("withoutTls", "plain", 8504)]
 )
@@ -87,6 +88,7 @@ def test_the_service_for_clients_reaches_a_further_xds_port(value, kind, port):
     assert getattr(config_of(objects, "10.0.0.1"), f"xds_{kind}_listen").port == port
 
 
+@pytest.mark.slow
 def test_services_can_preserve_the_addresses_of_clients():
     service = {"type": "NodePort", "externalTrafficPolicy": "Local"}
     objects = rendered({"service": service, "dns": {"enabled": True, "allowed": ["10.0.0.0/8"], "service": service}})
@@ -94,7 +96,7 @@ def test_services_can_preserve_the_addresses_of_clients():
         assert objects["Service", name]["spec"]["externalTrafficPolicy"] == "Local"
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("run_as", "ids"), [({"assigned": True}, [None] * 3), ({"user": 1_000_680_000, "group": 0}, [1_000_680_000, 0, 0])]
 )
@@ -106,6 +108,7 @@ def test_the_uid_can_be_chosen_or_left_to_the_platform(run_as, ids):
         assert context["runAsNonRoot"]
 
 
+@pytest.mark.slow
 def test_with_ipv6_nothing_is_left_on_ipv4():
     values = {"ipFamily": "IPv6", "advertise": "http://$(POD_IP):8080", "sync": SYNC}
     objects = rendered({**values, "dns": {"enabled": True, "allowed": ["fd00::/8"]}, "xds": {"enabled": True}})
@@ -118,11 +121,13 @@ def test_with_ipv6_nothing_is_left_on_ipv4():
     }
 
 
+@pytest.mark.slow
 def test_a_single_replica_bootstraps_unless_its_settings_forbid_it():
     cases = {"replicas": 1}, {"replicas": 1, "settings": {"bootstrap": False}}
     assert [config_of(rendered(values)).bootstrap for values in cases] == [True, False]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("claim", ["", "shared"])
 def test_backups_go_to_a_writable_volume(claim):
     objects = rendered({"backup": {"enabled": True, "existingClaim": claim}})
@@ -133,6 +138,7 @@ def test_backups_go_to_a_writable_volume(claim):
     assert (own, shared) == ((["data"], [claim]) if claim else (["data", "backup"], []))
 
 
+@pytest.mark.slow
 def test_labels_and_priority_reach_all_pods_and_no_selector():
     labels = {"example.com/team": "true", "1": ""}
     objects = rendered({"sync": SYNC, "podLabels": labels, "priorityClassName": "high"})
@@ -167,6 +173,7 @@ def test_the_sync_has_a_standby_that_an_upgrade_or_a_drain_leaves_running():
     assert (spread["topologyKey"], spread["labelSelector"]) == ("kubernetes.io/hostname", spec["selector"])
 
 
+@pytest.mark.slow
 def test_the_documented_certificate_names_the_documented_urls(tmp_path):
     manual = (ROOT / "docs" / "kubernetes.md").read_text("utf-8")
     names = re.findall(r"`(\S*?artemis\S*?)`", re.search(r"(?s)It must name:(.*?)\n\n[^-]", manual)[1])
@@ -228,7 +235,7 @@ def test_the_service_monitor_of_the_manual_scrapes_the_services_of_each_member_o
     assert probes["relabelings"] == [cluster]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("values", "error"),
     [
@@ -273,11 +280,13 @@ def test_workers_that_fit_the_memory_limit_are_accepted(limit):
     succeeds(template({"settings": {"readers": 3}, "resources": {"limits": {"memory": limit}}}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{"backup_dir": "/data/backups", "audit_file": "-"}, {"backup_dir": "backups"}])
 def test_paths_on_the_data_volume_are_accepted(settings):
     succeeds(template({"settings": settings}))
 
 
+@pytest.mark.slow
 def test_the_chart_has_no_default_access_mode_and_passes_the_chosen_one():
     assert "tokens.access has no default" in refusal(template({"tokens": {"access": ""}}))
     assert "tokens.access has no default" in refusal(template({"tokens": {"access": None}}))

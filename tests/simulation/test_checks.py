@@ -120,6 +120,7 @@ def test_a_check_warns_between_its_two_thresholds(start):
         scenario.expect(verdict, ALL, within=within_s)
 
 
+@pytest.mark.slow
 def test_an_overloaded_prober_reports_nothing(start):
     scenario = start()
     scenario.set_results(ALL, OVERLOADED)
@@ -163,7 +164,7 @@ def kill_follower(scenario):
     scenario.cluster.kill(followers_of(scenario.cluster)[0])
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["restarts", "hangs", "is disabled"])
 def test_checks_are_probed_again_after_a_fault_of_a_probing_process(start, fault):
     scenario = start()
@@ -181,6 +182,7 @@ def test_checks_are_probed_again_after_a_fault_of_a_probing_process(start, fault
     assert fault != "is disabled" or not any("n1" in scenario.probers_of(number) for number in ALL)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("broken", [None, "n1"])
 def test_a_new_instance_is_listed_within_a_second(start, broken):
     scenario = start(Timing())

@@ -41,6 +41,7 @@ def test_every_member_names_the_same_outliers_until_they_are_corrected(errors_s,
     assert not any(map(messages_of, cluster.engines()))
 
 
+@pytest.mark.slow
 def test_pongs_that_have_waited_during_a_pause_show_no_skew():
     cluster = settled_cluster("paused")
     set_clocks(cluster, (0, 0, 0))

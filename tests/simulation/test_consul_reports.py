@@ -277,7 +277,7 @@ def test_a_cas_with_an_unchanged_value_returns_the_stored_index(script):
         assert index == script.entry(node, "key")["ModifyIndex"]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", ["acquire", "release"])
 def test_cas_is_not_ignored_beside_a_lock_operation(script, verb):
     """hashicorp/consul#432"""

@@ -89,8 +89,8 @@ class Members:
         assert is_ready, [self.status(name).reasons for name in names]
 
 
+@pytest.mark.slow
 @pytest.mark.ci_sample(6)
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.parametrize("size", [3, 5])
 def test_a_quorum_of_stopped_members_serves_all_acknowledged_writes(size, seed):
@@ -124,6 +124,7 @@ def test_a_quorum_of_stopped_members_serves_all_acknowledged_writes(size, seed):
     assert set(members.stored_formats().values()) == {LOG_FORMAT}
 
 
+@pytest.mark.slow
 def test_one_upgraded_member_serves_nothing_and_names_the_others():
     members = Members("alone")
     cluster = members.cluster
@@ -178,6 +179,7 @@ def test_a_leader_raises_the_format_only_with_a_quorum_that_reads_it():
     assert set(members.stored_formats().values()) == {OLD}
 
 
+@pytest.mark.slow
 def test_an_old_member_gets_no_entry_that_it_cannot_read_until_it_is_upgraded():
     members = Members("straggler")
     cluster = members.cluster
@@ -197,6 +199,7 @@ def test_an_old_member_gets_no_entry_that_it_cannot_read_until_it_is_upgraded():
     assert not members.status("n1").warnings
 
 
+@pytest.mark.slow
 def test_an_older_hold_keeps_the_format_until_it_is_removed():
     members = Members("held", release=PREVIOUS_FORMAT, holds={"n3": OLD})
     cluster = members.cluster

@@ -33,7 +33,7 @@ def finished(seed: int) -> tuple[HttpRun, Report]:
     return run, run.run(SECONDS)
 
 
-@pytest.mark.ci_sample(3)
+@pytest.mark.ci_sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, 8))
 def test_every_promise_holds_over_http(seed: int) -> None:
@@ -90,6 +90,7 @@ def test_watchers_whose_revision_is_too_old_read_again_and_go_on(monkeypatch: py
     assert sum(watcher.hops for watcher in watchers) > 30
 
 
+@pytest.mark.repetition(of="simulation/test_seeds.py::test_the_same_seed_is_the_same_run_under_any_hash_seed")
 @pytest.mark.tools
 def test_the_same_seed_is_the_same_run_under_any_hash_seed() -> None:
     here = f"{drawn(7).run(4.0).digest} {drawn(2).run(4.0).digest}"

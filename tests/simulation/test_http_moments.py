@@ -94,6 +94,7 @@ def applied(script: Script, element: str) -> Callable[[], bool]:
 # -- retries ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_late_retry_of_a_lost_answer_does_not_bring_back_what_was_unregistered(script: Script) -> None:
     one, other = script.followers
     lost = script.ask(one, registration("x"), Trouble(answer_bytes=0))
@@ -160,6 +161,7 @@ def test_requests_without_an_id_that_waited_in_a_paused_node_undo_nothing(script
 # -- clients that go -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chunked", [False, True])
 def test_a_request_cut_in_its_body_does_nothing_and_its_handler_ends(script: Script, chunked: bool) -> None:
     body = body_of(register("alpha", ("x", "y"), FOREVER_MS), snake=True)
@@ -218,6 +220,7 @@ def test_a_leader_cut_off_answers_within_two_seconds_that_it_does_not_know(scrip
     assert exchange.done_at - exchange.called_at < 2.0
 
 
+@pytest.mark.slow
 def test_a_node_that_lost_its_leader_refuses_for_certain_within_two_seconds(script: Script) -> None:
     node = script.followers[0]
     script.isolate(node)
@@ -236,6 +239,7 @@ def test_a_node_that_lost_its_leader_refuses_for_certain_within_two_seconds(scri
     assert script.seen(node) == frozenset()
 
 
+@pytest.mark.slow
 def test_a_node_cut_off_tells_the_age_of_what_it_still_has(script: Script) -> None:
     node, other = script.followers
     assert script.reply(other, registration("x")).code == "success"
@@ -270,6 +274,7 @@ def test_a_paused_node_does_not_take_its_state_for_fresh_when_it_goes_on(script:
 # -- too many clients ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_node_with_too_many_connections_says_that_nothing_happened(script: Script) -> None:
     node = script.followers[0]
     script.cluster.kill(node)

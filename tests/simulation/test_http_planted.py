@@ -137,7 +137,7 @@ def test_a_planted_bug_still_applies(plant, monkeypatch):
     assert patch.changes > 0
 
 
-@pytest.mark.ci_sample(4)
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize(("plant", "expected"), BUGS)
 def test_a_planted_bug_is_found(
     plant: Callable[[pytest.MonkeyPatch], None], expected: str, monkeypatch: pytest.MonkeyPatch

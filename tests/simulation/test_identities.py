@@ -222,6 +222,7 @@ def test_all_members_warn_while_one_could_bootstrap_alone():
     assert not any(status_of(cluster, name).warnings for name in cluster.members)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", ["no bootstrap", "rejoin"])
 def test_an_empty_node_that_may_not_bootstrap_waits_for_its_cluster(setting):
     cluster = grown_from_one("wait")
@@ -312,6 +313,7 @@ def test_an_earlier_incarnation_stays_locked_out(how):
     converge(cluster, "a")
 
 
+@pytest.mark.slow
 def test_a_successor_does_not_form_a_quorum_with_a_member_that_missed_the_change():
     """The stale member still counts the name as a voter, and the successor has none of its predecessor's entries."""
     cluster = cluster_of("stale quorum")
@@ -406,6 +408,7 @@ def test_a_quorum_of_empty_members_does_not_replace_the_data_of_the_last():
     assert engine_of(cluster, "n3").journal.last_index > 1
 
 
+@pytest.mark.slow
 def test_an_empty_node_elsewhere_does_not_evict_a_member():
     """It can dial the leader under the member's name, but the member's address does not lead to it."""
     cluster = auto_rejoining("elsewhere")

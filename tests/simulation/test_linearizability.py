@@ -26,7 +26,7 @@ def put(
     return operation
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [2, 4, 5])
 def test_a_run_under_faults_is_linearizable_and_certified(seed: int) -> None:
     run = Run(seed, swarm(World(seed).stream("swarm")))

@@ -53,6 +53,7 @@ def test_a_new_member_takes_the_state_and_gets_a_vote_when_it_has_kept_up() -> N
     converge(cluster, "a", "b")
 
 
+@pytest.mark.slow
 def test_a_read_replica_never_gets_a_vote_and_answers_like_the_others() -> None:
     cluster = cluster_of("replica")
     assert changed(cluster, "n1", "add", "n4") is None
@@ -103,6 +104,7 @@ def test_a_member_without_a_vote_counts_for_nothing() -> None:
     assert voters_on(cluster, leader) == {"n1", "n2", "n3"}
 
 
+@pytest.mark.slow
 def test_a_cluster_grows_from_three_to_five_and_shrinks_again() -> None:
     cluster = cluster_of("3-5-3", limits=SMALL_LOG)
     names = []
@@ -372,6 +374,7 @@ def test_without_a_leader_a_change_is_refused_within_its_time_budget() -> None:
     assert cluster.world.now - began < 0.3
 
 
+@pytest.mark.slow
 def test_a_new_leader_does_not_guess_how_far_a_dead_member_is_behind() -> None:
     cluster = cluster_of("behind")
     dead, (left, _) = leader_of(cluster), followers_of(cluster)

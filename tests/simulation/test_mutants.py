@@ -1,6 +1,6 @@
 """The checkers detect the planted bugs (mutants), and every planted bug still applies to the source.
 
-CI runs a few for each checker, and ``make test-repeats-simulation`` all others that are detected quickly. The slow
+CI runs one for each checker, and ``make test-repeats-simulation`` all others that are detected quickly. The slow
 ones are left to ``make mutants``. The same seeds must be clean without a mutant, or a detection would show only
 that the simulator is broken. The named tests run by themselves in this suite.
 """
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.tools
 CLEAN_SECONDS = 4.0
 TIMEOUT_S = 1800
 """For all mutants together, which can take over ten minutes on a busy machine. Each also has a limit of its own."""
-PER_CHECKER_IN_CI = 2
+PER_CHECKER_IN_CI = 1
 
 
 def checker_of(planted: Mutant) -> tuple[str, ...]:

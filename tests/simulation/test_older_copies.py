@@ -35,6 +35,7 @@ def with_a_copy(seed: str, node: str) -> Cluster:
     return cluster
 
 
+@pytest.mark.slow
 def test_an_older_copy_helps_nobody_who_lacks_what_it_acknowledged() -> None:
     """n1 and n2 hold a write that n3 missed. Then n1 has an older copy and n2 is down. n1 and n3 are a majority by
     number, and must not elect. n3 was killed since it learned how far n1 was."""

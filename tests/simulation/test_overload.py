@@ -18,6 +18,7 @@ def case(name):
     return pytest.param(name, marks=pytest.mark.slow if name in SLOW else pytest.mark.repetition)
 
 
+@pytest.mark.repetition(of="simulation/test_overload.py::test_a_scenario_keeps_all_promises")
 @pytest.mark.slow
 def test_a_small_fleet_keeps_all_promises_under_a_quota():
     assert simulate(Scenario(capped(0.6, 25), applications=100, sessions=5)).violations == {}

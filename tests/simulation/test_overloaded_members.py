@@ -59,7 +59,7 @@ class Application:
             self.pressure.failed.add(Renewal(key("s", "a")), 1)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("members", [3, 5])
 @pytest.mark.parametrize("fault", ["disk", "cpu", "cpu of all"])
 def test_a_slow_member_evicts_nobody_and_the_hold_ends_with_the_overload(members, fault):

@@ -107,7 +107,7 @@ def test_a_write_that_expired_during_a_stall_of_the_next_leader_has_no_effect(is
     assert engine_of(cluster, leader).core.term == term
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("absence", ["killed", "not added", "disconnected", "cut off", "paused"])
 def test_a_member_that_missed_a_stall_of_its_leader_can_write_at_once(absence):
     cluster = quick_cluster("absent")

@@ -34,6 +34,7 @@ def test_a_recorded_run_replays_to_the_same_trace(seed: int, tmp_path: Path) -> 
     assert PlannedRun(plans.load(path)).run(6.0).digest == digest
 
 
+@pytest.mark.repetition(of="simulation/test_seeds.py::test_the_same_seed_is_the_same_run_under_any_hash_seed")
 def test_a_plan_is_the_same_run_under_any_hash_seed(tmp_path: Path) -> None:
     run = drawn(5)
     report = run.run(4.0)

@@ -33,6 +33,7 @@ def test_a_write_is_in_the_state_of_its_node_before_it_is_acknowledged() -> None
         assert seen == [True]
 
 
+@pytest.mark.slow
 def test_nobody_ever_sees_a_part_of_a_request() -> None:
     """Looked at on every node after every entry and every snapshot, while leaders are killed and come back."""
     cluster = new_cluster("whole requests")

@@ -85,6 +85,7 @@ def test_a_node_that_hears_its_leader_and_lags_in_the_log_is_not_ready() -> None
     assert cluster.world.run_until_true(lambda: not engine.readiness.status().reasons, within=2)
 
 
+@pytest.mark.slow
 def test_a_stuck_apply_is_noticed_and_names_the_entry() -> None:
     cluster = settled_cluster("stuck")
     follower, other = followers_of(cluster)
@@ -155,7 +156,7 @@ def test_the_others_stay_ready_while_they_elect_a_leader(seed: int) -> None:
     assert seen[-1].known_leader
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["slow link", "slow disk", "cut off"])
 def test_a_follower_that_is_far_behind_refuses_writes_at_once(cause):
     """It would forward the write and never see the outcome, which leaves the client with ``unknown``."""

@@ -37,6 +37,7 @@ def test_drawn_runs_keep_the_promises_and_do_what_they_claim() -> None:
     assert situations <= met.keys()
 
 
+@pytest.mark.repetition(of="simulation/test_seeds.py::test_the_same_seed_is_the_same_run_under_any_hash_seed")
 @pytest.mark.tools
 def test_the_same_seed_is_the_same_run_under_any_hash_seed() -> None:
     assert printed_with("12345", "-c", REPLAY).strip() == str(drawn(3).run(8.0))

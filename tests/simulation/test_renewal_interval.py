@@ -64,7 +64,7 @@ def test_a_client_that_renews_twice_per_ttl_survives_an_outage(outage: str, outa
     assert expired_after(outage, outage_s, interval_s=(TTL_S - 1) / 2) == set()
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("outage", "outage_s"), OUTAGES)
 def test_a_client_that_retries_promptly_survives_an_outage(outage: str, outage_s: float) -> None:
     assert expired_after(outage, outage_s, interval_s=8, retry_s=1) == set()

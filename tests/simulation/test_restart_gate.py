@@ -16,7 +16,7 @@ def test_any_member_can_stop_if_the_gate_passes(seed):
             return
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("round_trip", "passes"), [(2.0, True), (3.5, False)])
 def test_a_slow_link_between_followers_fails_the_gate_only_beyond_the_supported_distance(round_trip, passes):
     cluster = healthy_cluster("distance", 3)

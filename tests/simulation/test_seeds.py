@@ -44,6 +44,7 @@ def test_every_invariant_holds(seed: int) -> None:
     assert report.linearizable_reads > 0
 
 
+@pytest.mark.repetition(of="simulation/test_seeds.py::test_every_invariant_holds")
 @pytest.mark.tools
 def test_the_runs_do_what_they_claim() -> None:
     """Over a few seeds each kind of trouble must really have happened, else a green run says nothing."""

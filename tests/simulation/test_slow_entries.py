@@ -65,7 +65,7 @@ def pass_time(cluster, seconds):
     cluster.world.run_until_true(lambda: False, within=seconds)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("leader_s", "follower_s"), [(0.7, 0.7), (1.6, 0.7), (0.7, 1.6), (2.5, 2.5)])
 def test_slow_entries_cause_no_election(monkeypatch, leader_s, follower_s):
     cluster = slow_cluster(monkeypatch, "slow", leader_s, follower_s)
@@ -145,7 +145,7 @@ def test_a_forward_that_waited_for_a_slow_entry_is_sent_again(monkeypatch):
     assert registry.revision == revision + len(LARGE.items) + 2, "each was applied once"
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("leader_s", "follower_s"), [(2.5, 2.5), (2.4, 1.3), (1.3, 2.4), (1.1, 1.1), (0.7, 1.3)])
 def test_requests_without_a_timeout_outlast_a_slow_entry(monkeypatch, leader_s, follower_s):
     cluster = slow_cluster(monkeypatch, "outlast", leader_s, follower_s)
@@ -162,6 +162,7 @@ def test_requests_without_a_timeout_outlast_a_slow_entry(monkeypatch, leader_s, 
     assert all(engine.state.registry.instance_count == 100 + len(writes) for engine in cluster.engines())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("held_s", [2.5, 3.6, 4.4])
 def test_a_write_has_no_effect_after_its_extended_timeout(monkeypatch, held_s):
     cluster = slow_cluster(monkeypatch, "late", 1.0, 1.0)
@@ -222,7 +223,7 @@ def test_timeouts_are_soon_normal_if_the_quorum_is_lost_after_a_slow_entry(monke
     assert isinstance(outcomes[0], Unavailable)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("is_large", [True, False])
 @pytest.mark.parametrize(("first_s", "later_s"), [(3.0, 0.12), (1.5, 0.3)])
 def test_shorter_entries_do_not_prolong_the_extension_of_a_slow_one(monkeypatch, first_s, later_s, is_large):
@@ -274,6 +275,7 @@ def test_a_leader_survives_its_own_short_stalls(seed):
     assert terms(cluster) == before
 
 
+@pytest.mark.slow
 def test_small_writes_pass_large_ones_which_fail_as_not_applied(monkeypatch):
     cluster = slow_cluster(monkeypatch, "backpressure", 0.6, 0.6)
     large = [propose(cluster, node, LARGE) for _ in range(4) for node in followers_of(cluster)[:1]]
@@ -287,7 +289,7 @@ def test_small_writes_pass_large_ones_which_fail_as_not_applied(monkeypatch):
     assert all(error.definite and error.message == BUSY for error in errors)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("renewal", LARGE_RENEWALS, ids=lambda command: type(command).__name__)
 def test_large_renewals_pass_large_writes(monkeypatch, renewal):
     cluster = slow_cluster(monkeypatch, "renewals", 0.6, 0.6)
@@ -300,6 +302,7 @@ def test_large_renewals_pass_large_writes(monkeypatch, renewal):
     assert not isinstance(outcomes[0], Exception)
 
 
+@pytest.mark.slow
 def test_a_pause_follows_each_slow_entry(monkeypatch):
     cluster = slow_cluster(monkeypatch, "pause", 0.6, 0.6)
     leader = leader_of(cluster)
@@ -341,6 +344,7 @@ def test_the_queue_of_large_writes_is_bounded():
     assert raised.value.definite
 
 
+@pytest.mark.slow
 def test_waiting_large_writes_fail_as_not_applied_when_their_node_stops():
     cluster = quick_cluster("stops")
     _, waiting = propose(cluster, "n1", LARGE), propose(cluster, "n1", LARGE)

@@ -92,7 +92,7 @@ def test_a_member_that_hears_nobody_does_not_hold_up_an_election():
     assert cluster.world.run_until_true(lambda: cluster.leader() is not None, 5)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("own", "others", "members"), [(1.3, 0.35, 3), (1.3, 0.35, 5), (0.3, 0, 3), (4.0, 0.05, 3)])
 def test_all_requests_succeed_while_a_slower_leader_gives_way(own, others, members):
     cluster = quick_cluster("slower leader", members)
@@ -247,7 +247,7 @@ def test_an_outage_is_not_taken_for_a_slow_link():
     assert not cluster.world.run_until_true(lambda: engine_of(cluster, one).readiness.status().slow_links, 3, 0.1)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(16))
 def test_one_outage_extends_no_timeout_after_its_end(seed):
     rng = Random(seed)

@@ -144,6 +144,7 @@ def test_a_follower_that_needs_a_snapshot_costs_one_question_per_turn() -> None:
     assert member.snapshots_for == ["n3"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("origin_stops", [False, True], ids=["its node gives up", "its node stops too"])
 def test_a_forward_that_waited_for_a_stopped_leader_has_no_effect(origin_stops: bool) -> None:
     """Nobody takes the leader's place, and the lease clock stands still with it."""
@@ -162,7 +163,7 @@ def test_a_forward_that_waited_for_a_stopped_leader_has_no_effect(origin_stops: 
     converge(cluster, "new")
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("leases", [(), ("other",)], ids=["empty registry", "with a lease"])
 @pytest.mark.parametrize("link", ["cut", "slow"])
 def test_a_forward_that_the_network_held_back_has_no_effect(
