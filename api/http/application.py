@@ -9,8 +9,11 @@ memory.
 
 from __future__ import annotations
 
+from bisect import bisect
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from http import HTTPStatus
+from itertools import takewhile
+from operator import methodcaller
 from typing import NamedTuple, NoReturn
 
 from starlette.applications import Starlette
@@ -60,12 +63,13 @@ def _methods(route: ApiRoute | SocketRoute) -> Iterable[str]:
 
 def _fast_patterns(declared: Sequence[tuple[str, DeclaredRoute]]) -> dict[tuple[str, str], list[_FastPattern]]:
     """The fast routes with path parameters, by method and by the start of their path."""
-    prefixes = {path.partition("{")[0] for path, _ in declared}
+    prefixes = sorted({path.partition("{")[0] for path, _ in declared})
     patterns: dict[tuple[str, str], list[_FastPattern]] = {}
     for path, route in declared:
         if isinstance(route, ApiRoute) and route.fast and "{" in path:
             prefix = path.partition("{")[0]
-            excluded = tuple([other for other in prefixes if other != prefix and other.startswith(prefix)])
+            # In sorted order, the extensions of a prefix follow it directly.
+            excluded = tuple(takewhile(methodcaller("startswith", prefix), prefixes[bisect(prefixes, prefix) :]))
             pattern = _FastPattern(prefix, excluded, len(path) - len(route.path_format), route)
             for method in route.methods:
                 patterns.setdefault((method, prefix[:_KEY_CHARACTERS]), []).append(pattern)
@@ -129,10 +133,11 @@ class Application(Starlette):
         for path, route in declared:
             if isinstance(route, ProtectedRoute):
                 continue
+            kind = route.operation.kind
             for method in _methods(route):
                 if "{" not in path:
-                    self._kinds[method, path] = route.operation.kind
-                elif route.operation.kind != "request":
+                    self._kinds[method, path] = kind
+                elif kind != "request":
                     self._renewing_routes.setdefault(method, []).append((path.removesuffix(route.path_format), route))
         sockets.open |= {route.operation.name: 0 for route in self._socket_routes.values()}
 

@@ -102,7 +102,9 @@ class ApiRoute(Route):
         ``may_wait``: for an operation that waits, whether this request asks to wait. Only then is the request
         interrupted if its client loses the permission.
         """
-        super().__init__(path, endpoint, methods=methods, name=operation.name)
+        # The route is its own ASGI application. Starlette would wrap ``endpoint`` in one that ``handle`` never calls.
+        super().__init__(path, self, methods=methods, name=operation.name)
+        self.endpoint = endpoint
         self.operation = operation
         self.new_request = new_request
         self.validation_status = validation_status
@@ -169,10 +171,12 @@ def route_tree(routes: Iterable[BaseRoute], not_found: ASGIApp) -> list[BaseRout
 
 
 def _share_methods(routes: list[ApiRoute]) -> None:
-    by_path: defaultdict[str, set[str]] = defaultdict(set)
+    by_path: dict[str, set[str]] = {}
+    for route in routes:
+        others = by_path.get(route.path)
+        by_path[route.path] = others | route.methods if others else route.methods
     for route in routes:
         route.path_methods = by_path[route.path]
-        route.path_methods |= route.methods
 
 
 def walk(routes: Iterable[BaseRoute], prefix: str = "") -> Iterator[tuple[str, DeclaredRoute]]:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from http import HTTPStatus
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from starlette.routing import Mount
 
@@ -31,6 +31,7 @@ from artemis.api.service.operations import Operation
 
 ARTEMIS, ROOT = "/artemis", ""
 BARE, JSON = "", ".json"
+_STRICT_STATUS, _LENIENT_STATUS = HTTPStatus.UNPROCESSABLE_ENTITY, HTTPStatus.BAD_REQUEST
 
 
 @dataclass(frozen=True)
@@ -76,21 +77,31 @@ def api_mounts(
     only_prefixes: Iterable[str] | None = None,
 ) -> Iterator[Mount]:
     """Mount ``specs`` at ``/api`` + ``directory``, once for each prefix, with one route for each suffix."""
+    # The routes of a spec share its error handlers.
+    handlers = [
+        (spec, partial(error_response, deps, spec.operation, spec.response), partial(_refuse_rate_limited, deps, spec))
+        for spec in specs
+    ]
     for prefix in only_prefixes or prefixes(deps.settings):
-        routes = [_api_route(deps, each, prefix, suffix) for each in specs for suffix in suffixes]
+        defaults = {suffix: dialects_at(prefix, suffix, deps.settings) for suffix in suffixes}
+        routes = []
+        for spec, on_refusal, on_rate_limit in handlers:
+            for suffix, default in defaults.items():
+                dialects = (spec.root_dialects if prefix == ROOT else None) or default
+                route = ApiRoute(
+                    spec.path + suffix,
+                    spec.handler,
+                    methods=spec.methods,
+                    operation=spec.operation,
+                    on_refusal=on_refusal,
+                    new_request=partial(DialectRequest, dialects),
+                    validation_status=_STRICT_STATUS if dialects.default.strict else _LENIENT_STATUS,
+                    on_rate_limit=on_rate_limit,
+                    fast=spec.fast,
+                    may_wait=spec.may_wait,
+                )
+                routes.append(route)
         yield Mount(f"{prefix}/api{directory}", routes=routes)
-
-
-def _api_route(deps: Dependencies, spec: RouteSpec, prefix: str, suffix: str) -> ApiRoute:
-    dialects = (spec.root_dialects if prefix == ROOT else None) or dialects_at(prefix, suffix, deps.settings)
-    return _route(
-        spec,
-        suffix,
-        new_request=partial(DialectRequest, dialects),
-        validation_status=HTTPStatus.UNPROCESSABLE_ENTITY if dialects.default.strict else HTTPStatus.BAD_REQUEST,
-        on_refusal=partial(error_response, deps, spec.operation, spec.response),
-        on_rate_limit=partial(_refuse_rate_limited, deps, spec),
-    )
 
 
 def foreign_routes(
@@ -102,15 +113,19 @@ def foreign_routes(
     for spec in specs:
         suffixes = [""] if spec.path.endswith(":path}") else ["", "/"]
         for suffix in suffixes:
-            route = _route(spec, suffix, on_refusal=on_refusal, on_unauthenticated=on_unauthenticated, json_only=False)
+            route = ApiRoute(
+                spec.path + suffix,
+                spec.handler,
+                methods=spec.methods,
+                operation=spec.operation,
+                on_refusal=on_refusal,
+                on_unauthenticated=on_unauthenticated,
+                json_only=False,
+                fast=spec.fast,
+                may_wait=spec.may_wait,
+            )
             route.include_in_schema = not suffix
             yield route
-
-
-def _route(spec: RouteSpec, suffix: str, **options: Any) -> ApiRoute:
-    path = spec.path + suffix
-    options |= {"fast": spec.fast, "may_wait": spec.may_wait}
-    return ApiRoute(path, spec.handler, methods=spec.methods, operation=spec.operation, **options)
 
 
 async def _refuse_rate_limited(deps: Dependencies, spec: RouteSpec, request: DialectRequest) -> NoReturn:
