@@ -19,7 +19,7 @@ from artemis.api.server.request_age import CERTIFICATE
 from artemis.api.service.access.audit import AuditLog
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.authenticator import DAY_MS
-from tests.support.http import NOW_MS
+from tests.support.http import NOW_MS, call_app
 from tests.support.loopback import LoopbackCluster
 
 STRANGER = "192.0.2.7"
@@ -72,12 +72,7 @@ class Site:
         async def served(scope: Scope, receive: Receive, send: Send) -> None:
             await self.app({**scope, CERTIFICATE: self.certificate}, receive, send)
 
-        async def asking() -> httpx.Response:
-            transport = httpx.ASGITransport(app=served, client=(address, 5))
-            async with httpx.AsyncClient(transport=transport, base_url=self.url) as client:
-                return await client.request(method, path, json=body, headers=headers)
-
-        return asyncio.run(asking())
+        return asyncio.run(call_app(served, method, self.url + path, address=address, json=body, headers=headers))
 
     def shake_hands(self, path: str, headers: Mapping[str, str]) -> int:
         """The status of a WebSocket handshake: 101 if it is accepted."""

@@ -2,12 +2,11 @@
 
 import asyncio
 
-import httpx
 from msgspec.structs import replace
 
 from artemis.api.config.addresses import IpNetwork
 from artemis.api.config.settings import CheckSettings, HttpSettings
-from tests.support.http import Api, snake_instance
+from tests.support.http import Api, call_app, snake_instance
 from tests.support.loopback import LoopbackCluster
 
 A, B, C, PROXY = "10.0.0.1", "10.0.0.2", "10.0.0.3", "10.9.9.9"
@@ -28,9 +27,9 @@ class Host:
         self.headers = {name.replace("_", "-"): value for name, value in headers.items()}
 
     async def sending(self, method, path, body=None):
-        transport = httpx.ASGITransport(app=self.api.app, client=(self.address, 5))
-        async with httpx.AsyncClient(transport=transport, base_url="http://node.test") as client:
-            return await client.request(method, f"/v1/{path}", json=body, headers=self.headers)
+        return await call_app(
+            self.api.app, method, f"/v1/{path}", address=self.address, json=body, headers=self.headers
+        )
 
     def put(self, path, body=None):
         return asyncio.run(self.sending("PUT", f"agent/{path}", body))

@@ -3,10 +3,9 @@
 import asyncio
 from base64 import b64decode, b64encode
 
-import httpx
-
 from jepsen_lite.waiting import until_async
 from tests.support.coordination import succeeded
+from tests.support.http import call_app
 
 
 class Consul:
@@ -17,11 +16,9 @@ class Consul:
         self.headers = {} if token is None else {"x-consul-token": token}
 
     async def sending(self, method, path, body=None, **headers):
-        transport = httpx.ASGITransport(app=self.app, client=("192.0.2.7", 5))
         content = {"content": body} if isinstance(body, bytes) else {"json": body}
         headers = self.headers | {name.replace("_", "-"): value for name, value in headers.items()}
-        async with httpx.AsyncClient(transport=transport) as client:
-            return await client.request(method, f"http://node.test/v1/{path}", headers=headers, **content)
+        return await call_app(self.app, method, f"/v1/{path}", address="192.0.2.7", headers=headers, **content)
 
     def send(self, method, path, body=None, **headers):
         return asyncio.run(self.sending(method, path, body, **headers))

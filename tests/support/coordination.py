@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 from base64 import b64encode
 
-import httpx
-
-from tests.support.http import snake_instance
+from tests.support.http import call_app, snake_instance
 
 
 def encoded(value):
@@ -22,10 +20,9 @@ class Caller:
         self.headers = {} if token is None else {"authorization": f"Bearer {token}"}
 
     async def sending(self, method, path, /, headers=(), **fields):
-        transport = httpx.ASGITransport(app=self._app, client=("192.0.2.7", 5))
-        async with httpx.AsyncClient(transport=transport, base_url="http://node.test/api") as client:
-            content = {"params": fields} if method == "GET" else {"json": fields}
-            return await client.request(method, path, headers=self.headers | dict(headers), **content)
+        content = {"params": fields} if method == "GET" else {"json": fields}
+        headers = self.headers | dict(headers)
+        return await call_app(self._app, method, f"/api/{path}", address="192.0.2.7", headers=headers, **content)
 
     def send(self, method, path, /, **fields):
         return asyncio.run(self.sending(method, path, **fields))

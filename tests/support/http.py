@@ -8,6 +8,7 @@ from typing import Any
 
 import httpx
 import orjson
+from starlette.types import ASGIApp
 
 from artemis.access.tokens import Token
 from artemis.api.config.settings import HttpSettings
@@ -19,6 +20,24 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 
 NOW_MS = 1_700_000_000_000
 ADMIN = {"authorization": "Bearer of the tests"}
+_CLIENT_HEADERS = httpx.Client(transport=httpx.BaseTransport()).headers
+
+
+async def call_app(
+    app: ASGIApp, method: str, url: str, *, address: str | None = None, headers: Any = None, **content: Any
+) -> httpx.Response:
+    """Send what an ``httpx.AsyncClient`` at ``address`` would. Creating one would cost as much as most requests.
+
+    ``url`` is a path or a full URL. ``content`` are further arguments of ``httpx.Request``.
+    """
+    sent = _CLIENT_HEADERS.copy()
+    sent.update(headers)
+    request = httpx.Request(method, f"http://node.test{url}" if url.startswith("/") else url, headers=sent, **content)
+    transport = httpx.ASGITransport(app) if address is None else httpx.ASGITransport(app, client=(address, 5))
+    response = await transport.handle_async_request(request)
+    response.request = request
+    await response.aread()
+    return response
 
 
 class Api:
@@ -52,9 +71,7 @@ class Api:
     async def sending(
         self, method: str, path: str, *, content: bytes | None, headers: Mapping[str, str]
     ) -> httpx.Response:
-        transport = httpx.ASGITransport(app=self.app)
-        async with httpx.AsyncClient(transport=transport, base_url="http://node.test") as client:
-            return await client.request(method, path, content=content, headers=headers)
+        return await call_app(self.app, method, path, content=content, headers=headers)
 
     def post(self, path: str, body: object, **headers: str) -> httpx.Response:
         """Keyword arguments are headers: ``x_artemis_consistency="stale"``."""
