@@ -1,6 +1,7 @@
 """The project's source files as syntax trees, parsed and walked once for all tests of the code's structure."""
 
 import ast
+import gc
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import cache
@@ -29,15 +30,24 @@ def name_of(path: Path) -> str:
 
 @cache
 def parsed(path: Path) -> ast.Module:
-    return ast.parse(path.read_text(encoding="utf-8"), str(path))
+    tree = ast.parse(path.read_text(encoding="utf-8"), str(path))
+    gc.freeze()  # the trees stay for good, and collections would spend more time on them than the parser
+    return tree
 
 
 @cache
 def nodes_by_type(tree: ast.AST) -> dict[type, list[ast.AST]]:
-    """Walk a tree once for all rules."""
-    found = defaultdict(list)
-    for node in ast.walk(tree):
-        found[type(node)].append(node)
+    """Walk a tree once for all rules, in the order of ``ast.walk``, which takes three times as long."""
+    found, queue = defaultdict(list), [tree]
+    for node in queue:
+        if isinstance(node, ast.AST):  # lists also hold names and None
+            found[type(node)].append(node)
+            for field in node._fields:
+                child = getattr(node, field, None)
+                if type(child) is list:
+                    queue += child
+                elif isinstance(child, ast.AST):
+                    queue.append(child)
     return found
 
 

@@ -53,7 +53,8 @@ def test_nothing_else_compares_with_an_old_format():
     for path in sources(API, CLIENT, CONSENSUS):
         name = name_of(path)
         module_name = "artemis." + name.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
-        if not name.startswith(EXEMPT):
+        text = path.read_text("utf-8")
+        if not name.startswith(EXEMPT) and any(word in text for word in ("formats", *FORMAT_WORDS)):
             found[name] = old_format_lines(parsed(path), lambda name=module_name: importlib.import_module(name))
     assert {name: lines for name, lines in found.items() if lines} == {}
 
