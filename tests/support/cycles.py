@@ -29,13 +29,13 @@ def freed_at_once(*kinds: type) -> Iterator[None]:
 @contextmanager
 def cyclic_garbage() -> Iterator[Callable[[], Counter[str]]]:
     """Yield a function that counts, by name, the objects that have ended up in cycles since it was last called."""
-    gc.freeze()  # so that a collection walks only what the block creates
+    # So that a collection walks only what the block creates. Unfreezing would also undo what conftest.py has frozen.
+    gc.freeze()
     gc.disable()
     try:
         yield _collect_names
     finally:
         gc.enable()
-        gc.unfreeze()
 
 
 def _collect_names() -> Counter[str]:

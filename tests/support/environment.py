@@ -24,7 +24,7 @@ def _restore_environment():
     yield
     for name in os.environ.keys() - before.keys():
         del os.environ[name]
-    os.environ.update(before)
+    os.environ.update(before.items() - os.environ.items())
 
 
 @cache
