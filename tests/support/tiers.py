@@ -20,6 +20,11 @@ SLOW_TIMEOUT_S = 900
 NO_QUICK_TESTS = re.compile(
     rb"\npytestmark = \[?\s*(pytest\.mark\.\w+,\s+)*pytest\.mark\.(slow|tools|repetition)[,\]\n]"
 )
+SAMPLED = ("tests/contract/", *(f"tests/unit/api/{name}/" for name in ("programs", "protocols", "service")))
+"""Nearly every case in these folders builds an application, so ``sample(DEFAULT_SAMPLE)`` is their default."""
+UNSAMPLED = ("tests/contract/golden/", "tests/contract/common/test_http_")
+"""The exceptions. On the newest Python, CI runs only their quick cases (``make test-interpreter``)."""
+DEFAULT_SAMPLE = 2
 ONLY_REPETITIONS = pytest.StashKey[set[str]]()
 """The collected tests of which CI runs no case, as ``path::function``."""
 COUNTERPARTS = pytest.StashKey[set[str]]()
@@ -86,11 +91,15 @@ def mark_unsampled_cases(cases):
     """Of a test with ``@pytest.mark.sample(n)``, mark all but ``n`` evenly spaced cases as slow."""
     if mark := cases[0].get_closest_marker("sample"):
         (size,) = mark.args
-        quick = [case for case in cases if is_quick(case)]
-        sampled = {number * len(quick) // size for number in range(size)}
-        for position, case in enumerate(quick):
-            if position not in sampled:
-                case.add_marker(pytest.mark.slow)
+    elif cases[0].nodeid.startswith(SAMPLED) and not cases[0].nodeid.startswith(UNSAMPLED):
+        size = DEFAULT_SAMPLE
+    else:
+        return
+    quick = [case for case in cases if is_quick(case)]
+    sampled = {number * len(quick) // size for number in range(size)}
+    for position, case in enumerate(quick):
+        if position not in sampled:
+            case.add_marker(pytest.mark.slow)
 
 
 def mark_repetitions(cases):

@@ -51,6 +51,15 @@ def test_a_command_line_selects_its_cases(run_pytest, arguments, seeds):
     assert re.findall(r"::test\[(\d)\]", run_pytest("--collect-only", "-q", *arguments.split())) == seeds.split()
 
 
+def test_the_contract_tests_are_sampled_by_default(run_pytest, tmp_path):
+    for folder in ("contract/keys", "contract/golden", "unit"):
+        path = tmp_path / "tests" / folder / f"test_{folder.rpartition('/')[2]}.py"
+        path.parent.mkdir(parents=True)
+        path.write_text("import pytest\n@pytest.mark.parametrize('number', range(6))\ndef test(number): pass\n")
+    output = run_pytest("--collect-only", "-q", "-m", "slow", "tests")
+    assert re.findall(r"test_(\w+)\.py::test\[(\d)\]", output) == [("keys", number) for number in "1245"]
+
+
 def test_bare_pytest_runs_the_quick_tier_in_parallel_and_imports_no_slow_file(run_pytest, tmp_path):
     (tmp_path / "test_slow.py").write_text("raise RuntimeError\npytestmark = pytest.mark.slow\n")
     assert re.search(rf"\n{workers_here(extra=1)} workers? \[1 item\]", run_pytest())
