@@ -4,19 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import re
+from functools import cache
 from typing import Any
 
 import orjson
 import pytest
-import schemathesis
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
-from schemathesis.specs.openapi.checks import (
-    content_type_conformance,
-    response_headers_conformance,
-    response_schema_conformance,
-    status_code_conformance,
-)
 from starlette.routing import Route
 
 from artemis.api.config.settings import HttpSettings
@@ -98,17 +92,22 @@ def test_each_path_is_described_or_left_out_for_a_reason() -> None:
     assert {name for names in skipped.values() for name in names} == UNDESCRIBED.keys()
 
 
-SCHEMA = schemathesis.openapi.from_dict(closed(DOCUMENT))
-CHECKS: list[Any] = [
-    status_code_conformance,
-    content_type_conformance,
-    response_headers_conformance,
-    response_schema_conformance,
-]
+@cache
+def schema() -> Any:
+    import schemathesis  # takes a second, which every worker of make test would spend
+
+    return schemathesis.openapi.from_dict(closed(DOCUMENT))
 
 
-# Not SCHEMA.parametrize: it gives all operations the same test id.
-@pytest.mark.sample(1)
+def validate(case: Any, response: Any) -> None:
+    from schemathesis.specs.openapi import checks
+
+    aspects = ("status_code", "content_type", "response_headers", "response_schema")
+    case.validate_response(response, checks=[getattr(checks, f"{aspect}_conformance") for aspect in aspects])
+
+
+# Not schema().parametrize: it gives all operations the same test id.
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "path"), [row[:2] for row in OPERATIONS.values()])
 @given(data=st.data())
 @settings(
@@ -119,12 +118,12 @@ CHECKS: list[Any] = [
     suppress_health_check=list(HealthCheck),
 )
 def test_every_answer_is_as_the_document_says(method: str, path: str, data: st.DataObject) -> None:
-    operation = SCHEMA[path][method]
+    operation = schema()[path][method]
     for cases in (*operation.get_strategies_from_examples(), operation.as_strategy()):
         case = data.draw(cases)
         response = case.call(app=API.app, base_url="http://node.test")
         assert response.status_code < 500
-        case.validate_response(response, checks=CHECKS)
+        validate(case, response)
 
 
 def _compare_examples_of_checks(unchecked) -> None:
@@ -189,7 +188,7 @@ def _run_examples_of_coordination(unchecked) -> None:
         sent = {field: session.get(field, value) for field, value in sent.items()}
         if "revision" in sent:
             sent["revision"] = written["putKey" if name == "getKeyVersion" else "deleteKeys"]
-        case = SCHEMA[path][method].Case(**{"body" if method == "POST" else "query": sent})
+        case = schema()[path][method].Case(**{"body" if method == "POST" else "query": sent})
         response = case.call(app=api.app, base_url="http://node.test")
         assert response.status_code == 200, name
         # The restore returns to the deletion that the undo has just reverted.
@@ -197,7 +196,7 @@ def _run_examples_of_coordination(unchecked) -> None:
         if name == "getKeyQuota":  # this node has no teams
             empty = EMPTY | {"without_team", "prefixes"}
         assert all(value not in (False, None, []) for field, value in response.json().items() if field not in empty)
-        case.validate_response(response, checks=CHECKS)
+        validate(case, response)
         if name == "createSession":
             session = dict.fromkeys(("id", "session"), response.json()["session"]["id"])
         if name in ("putKey", "deleteKeys"):
@@ -211,6 +210,7 @@ def _without_times(value: object) -> bytes:
     return re.sub(rb'("(?:at|since|age_ms)":)\d+', rb"\g<1>0", orjson.dumps(value, option=orjson.OPT_SORT_KEYS))
 
 
+@pytest.mark.slow
 def test_the_examples_are_what_a_node_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("artemis.api.http.readers.monotonic", lambda: 0.0)
     api = Api(LoopbackCluster()["n1"], SETTINGS)
@@ -295,10 +295,10 @@ def test_the_examples_are_what_a_node_answers(monkeypatch: pytest.MonkeyPatch) -
         ("/api/watch", {"since": "0"}, "because"),
         ("/api/discovery/service", {"service_id": "orders"}, "route_rules"),
     ):
-        case = SCHEMA[path]["GET"].Case(query=query)
+        case = schema()[path]["GET"].Case(query=query)
         response = case.call(app=api.app, base_url="http://node.test")
         assert rare in response.text
-        case.validate_response(response, checks=CHECKS)
+        validate(case, response)
 
 
 @pytest.mark.parametrize("wanted", ["/api/registry/register", 'href="#NewInstance"', "x-artemis-min-revision"])
