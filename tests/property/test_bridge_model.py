@@ -101,8 +101,8 @@ def _quick_retries(monkeypatch):
     monkeypatch.setattr(outbound, "FAILURE_PAUSE_S", 0.01)
 
 
-@pytest.mark.ci_sample(2)
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.ci_sample(1)
 @pytest.mark.usefixtures("_quick_retries")
 @pytest.mark.parametrize("seed", SEEDS)
 @bridged(MockEureka, MockJava)

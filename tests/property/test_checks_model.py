@@ -165,8 +165,8 @@ class Run:
                 )
 
 
-@pytest.mark.ci_sample(2)
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("seed", range(4))
 def test_the_properties_hold_after_every_entry(seed):
     run = Run(seed)

@@ -1,5 +1,6 @@
 """``--min-available`` and ``wait`` count the addresses to which the Python client really sends calls."""
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -35,6 +36,7 @@ def addresses(instances):
     return {(each.ip, each.port) for each in instances if (each.metadata or {}).get("weight") != "0"}
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(100), suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(st.lists(placements, min_size=1, max_size=7), rules, st.integers(1, 3))
 def test_both_count_the_addresses_that_get_calls(monkeypatch, capsys, placed, rule, minimum):

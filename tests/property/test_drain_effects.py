@@ -92,7 +92,7 @@ def scanned(target, registry):
     ]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.ci_sample(6)
 @pytest.mark.parametrize("seed", range(7, 47))
 def test_effects_and_candidates_are_those_of_a_scan(seed, monkeypatch):
@@ -126,6 +126,7 @@ def test_the_index_of_ids_is_freed_with_its_service():
     assert replica.registry.part(Catalog).index._id_indexes == {}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "target",
     [

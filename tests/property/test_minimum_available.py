@@ -8,6 +8,7 @@ import asyncio
 from unittest.mock import patch
 
 import orjson
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -70,6 +71,7 @@ async def send_together(cluster, apis, round_, minimum):
     return responses.result()
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(50))
 @given(st.lists(placements, min_size=4, max_size=12), st.integers(1, 3), st.lists(requests, min_size=1, max_size=2))
 @example(

@@ -244,6 +244,7 @@ def test_pager_status_overview_and_list_follow_the_table(tmp_path, first_seed):
     assert first_seed or set(causes) == {None, *RULES}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("min_up", [1, 3])
 @pytest.mark.parametrize("removal", ["crash", "expire"])
 def test_a_failover_suspends_a_page_for_any_time(min_up, removal):

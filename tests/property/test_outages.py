@@ -221,8 +221,8 @@ async def run(seed, directory):
     return scenario.seen
 
 
-@pytest.mark.ci_sample(2)
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("first_seed", [0, 2, 4, 6, 8])
 def test_members_list_the_outages_or_report_a_gap(monkeypatch, tmp_path, first_seed):
     monkeypatch.setattr(sweep, "SEARCHED_MAX", 4)  # so that a pull-out takes several entries

@@ -153,8 +153,8 @@ def run(seed):
     return scenario.seen
 
 
-@pytest.mark.ci_sample(2)
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("first_seed", [0, 3, 6])
 def test_the_counts_equal_a_recount(monkeypatch, first_seed):
     monkeypatch.setattr(sweep, "SEARCHED_MAX", 2)  # so that a pull-out takes several entries

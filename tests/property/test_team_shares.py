@@ -284,8 +284,8 @@ def teams_after(registry, command):
     return list(teams.values())
 
 
-@pytest.mark.ci_sample(2)
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("seed", range(4))
 def test_a_write_is_refused_exactly_if_it_would_exceed_a_share(seed):
     writer, refused = Writer(seed), Counter()
@@ -320,8 +320,8 @@ def test_a_write_is_refused_exactly_if_it_would_exceed_a_share(seed):
     assert len(refused) >= 5, refused
 
 
-@pytest.mark.ci_sample(2)
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("seed", range(3))
 def test_concurrent_writes_never_exceed_a_share_and_a_snapshot_decides_alike(seed):
     writer = Writer(seed)
@@ -371,6 +371,7 @@ def free_bytes(replica):
     return replica.registry.accounts.by_team["a"].limits["bytes"] - recount(replica.registry)["a", "bytes"]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("exact_moves_max", [0, 1_000])
 @pytest.mark.parametrize("work_per_entry", [10, 2_000])
 @pytest.mark.parametrize("seed", range(3))

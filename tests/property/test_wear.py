@@ -123,7 +123,8 @@ def test_every_command_is_in_a_life_cycle():
     assert not missing, "add these to tests/support/life_cycles.py"
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("seed", range(5))
 def test_the_snapshot_the_memory_and_the_work_level_off(seed):
     cluster = Cluster(seed)
@@ -140,6 +141,7 @@ def test_the_snapshot_the_memory_and_the_work_level_off(seed):
     assert snapshot.decode(frozen_bytes(registry)).state_digest() == registry.state_digest()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [life_cycles.rules, life_cycles.pull_outs])
 def test_the_measurements_show_the_wear_of_earlier_formats(kind, monkeypatch):
     monkeypatch.setattr(management, "SIZE_BYTES_MAX", sys.maxsize)

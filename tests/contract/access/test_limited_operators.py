@@ -115,6 +115,7 @@ def names_check_of_node(write):
     return write.path.endswith("/disk") or write.note == "a check"
 
 
+@pytest.mark.slow
 def test_a_token_may_do_nothing_to_other_services(node):
     transaction = consul("txn", [{"Service": {"Verb": "set", "Node": "external", "Service": {"Service": "db"}}}])
     campaign = coordinate("locks/acquire", name="primary/orders", session=HOLDER, instance=key_of("orders", "a"))

@@ -40,6 +40,7 @@ def visible(site, headers):
     return shown[0]
 
 
+@pytest.mark.slow
 @settings(phases=[Phase.explicit, Phase.generate], deadline=None)
 @given(
     read=NETWORKS,

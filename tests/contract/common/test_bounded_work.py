@@ -89,6 +89,7 @@ def searches(monkeypatch):
     return lengths
 
 
+@pytest.mark.slow
 def test_a_costly_filter_stops_at_the_request_timeout(searches):
     response = Api(padded_node(), CONSUL).get(COSTLY, x_artemis_timeout_ms="50")
     assert response.status_code == 503

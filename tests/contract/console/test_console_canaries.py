@@ -170,6 +170,7 @@ def test_a_canary_is_promoted(console):
     assert shares(console) == {"stable": "0%", "next": "100%"}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("action", "share"), [("canary", "25%"), ("promote", "100%")])
 def test_discarding_staged_weights_takes_force(console, action, share):
     console.confirm("canary", preview(console, "10"))

@@ -198,6 +198,7 @@ CALLS = st.one_of(
 HIDDEN_ON_A_FORMER_NODE = [("register", "x"), ("add-check", None), ("declare", "one"), ("report", "fail")]
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(150))
 @given(st.lists(CALLS, min_size=6, max_size=16))
 @example([*HIDDEN_ON_A_FORMER_NODE, ("drop-check", "catalog")])

@@ -111,6 +111,8 @@ async def change_at_random(rng, member):
             await member.write("PUT", "/v1/catalog/register", node)
 
 
+@pytest.mark.slow
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize("seed", range(6))
 @in_virtual_time
 async def test_the_list_is_right_and_no_client_waits_with_an_outdated_one(seed, monkeypatch):
@@ -245,6 +247,7 @@ async def test_each_datacenter_has_its_own_list_and_watchers():
 # The deadline
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("path", [SERVICES, "catalog/nodes", "health/state/any", "health/service/orders?passing"])
 @pytest.mark.parametrize("is_large", [False, True])
 @pytest.mark.parametrize("wait_s", [2, 5])
@@ -343,6 +346,7 @@ async def test_queries_for_the_catalog_share_their_quorum_rounds(path, is_shared
     assert rounds_used == 1 if is_shared else rounds_used >= 30
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("path", [SERVICES, "health/service/stock", "health/state/any"])
 @pytest.mark.parametrize("wait", ["10ms", "1s", "1m"])
 @in_virtual_time
@@ -363,6 +367,7 @@ async def test_a_lagging_followers_query_misses_no_earlier_write(path, wait):
     earlier.cancel()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("path", [SERVICES, "health/service/stock"])
 @pytest.mark.parametrize("wait_ms", [500, 1_000, 2_000])
 @in_virtual_time

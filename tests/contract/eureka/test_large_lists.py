@@ -32,6 +32,7 @@ def register(api, numbers, **fields):
     assert api.post("/api/registry/register", {"instances": instances}).is_success
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fitting_share", "encoded_max"), [(2.0, 0.02), (0.9, 0.3), (0.5, 0.7)])
 def test_a_list_that_outgrows_the_cache_of_lines_gets_slower_gradually(fitting_share, encoded_max, monkeypatch):
     node, size = LoopbackCluster("n1")["n1"], 1_000
@@ -51,6 +52,7 @@ def test_a_list_that_outgrows_the_cache_of_lines_gets_slower_gradually(fitting_s
     assert len(encoded) / 10 <= encoded_max * size
 
 
+@pytest.mark.slow
 def test_the_cache_of_lines_frees_deleted_services():
     api, sizes = Api(LoopbackCluster("n1")["n1"]), []
     register(api, range(100))

@@ -49,6 +49,7 @@ def pages(caller, path, between=lambda: None, **query):
         yield found["events"]
 
 
+@pytest.mark.slow
 def test_every_write_names_its_actor_and_no_renewal_does(monkeypatch):
     node = Node(monkeypatch, AccessSettings(mode="enforce"))
     revision, log_rows = node.member.registry.revision, len(node.member.registry.traffic.log)

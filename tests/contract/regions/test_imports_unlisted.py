@@ -4,6 +4,7 @@ import asyncio
 import re
 
 import orjson
+import pytest
 
 from artemis.api.http.routing import ApiRoute, walk
 from tests.releases import reads
@@ -68,6 +69,7 @@ def comparable(response):
     return response.status_code, headers, REVISIONS.sub(r"\1", response.text)
 
 
+@pytest.mark.slow
 def test_no_read_route_lists_an_import_or_changes_with_a_link():
     alone, linked = LinkedNode(), LinkedNode()
     for each in (alone, linked):

@@ -156,6 +156,7 @@ def test_one_team_does_not_displace_the_lost_service_of_another(monkeypatch, lim
     assert "\nartemis_services_omitted 502\n" in response.text
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(100), deadline=None)
 @given(st.lists(st.tuples(st.sampled_from("abxy"), st.integers(0, 2)), max_size=25), st.integers(1, 12))
 def test_the_class_that_overflows_loses_the_newest_services_of_its_largest_team(services, limit):

@@ -75,12 +75,16 @@ class Service:
         return {row["Service"]["ID"].partition("-")[0] for row in rows}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shift", "count"),
     [
-        *((shift, 60) for shift in (Service.canary, Service.staged, Service.apply)),
-        pytest.param(Service.canary, 1_000, marks=pytest.mark.slow),
-        *(pytest.param(shift, 1_000, marks=pytest.mark.repetition) for shift in (Service.staged, Service.apply)),
+        (Service.canary, 150),
+        *((shift, 60) for shift in (Service.staged, Service.apply)),
+        *(
+            pytest.param(shift, 1_000, marks=pytest.mark.repetition)
+            for shift in (Service.canary, Service.staged, Service.apply)
+        ),
     ],
 )
 def test_the_last_release_costs_no_more_than_the_twentieth(shift, count):
@@ -103,6 +107,7 @@ def test_the_last_release_costs_no_more_than_the_twentieth(shift, count):
     assert service.linked_groups() == set(map(group, range(count - KEPT_MAX - 1, count + 1)))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("shift", [Service.canary, Service.staged])
 @pytest.mark.parametrize("group_id", [True, False])
 def test_a_rollback_works_after_many_releases(group_id, shift):
@@ -131,6 +136,7 @@ USES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("use", USES)
 def test_a_former_group_that_is_in_use_keeps_its_links(use):
     service = Service()
@@ -153,6 +159,7 @@ def test_a_staged_weight_is_not_unlinked_unseen():
     assert service.linked_groups() == set(map(group, (1, KEPT_MAX - 1, KEPT_MAX, KEPT_MAX + 1)))
 
 
+@pytest.mark.slow
 def test_a_group_of_weight_0_still_gets_the_requests_when_no_other_has_an_instance():
     service = Service()
     service.release(3)
@@ -162,9 +169,10 @@ def test_a_group_of_weight_0_still_gets_the_requests_when_no_other_has_an_instan
     assert service.serving() == {group(1)}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("log_format", [11, None])
 @pytest.mark.parametrize("first", ["canary", "apply", "rollback"])
-@pytest.mark.parametrize("count", [40, pytest.param(120, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [40, pytest.param(120, marks=pytest.mark.repetition)])
 def test_a_rule_that_is_already_too_large_can_be_changed_and_shrinks(log_format, first, count):
     service = Service(log_format)
     service.linked.remove(*instances(0))
@@ -215,6 +223,7 @@ def crowded(monkeypatch, request):
 SHAPES = [(200, 8), pytest.param((30, 4), marks=pytest.mark.repetition)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("crowded", SHAPES, indirect=True)
 @pytest.mark.parametrize("remedy", ["bring-back", "delete", "promote"])
 def test_a_rule_full_of_abandoned_releases_can_be_rolled_back_and_freed(crowded, remedy):

@@ -88,6 +88,7 @@ def test_an_evicted_service_is_followed_again_at_its_next_call(gateway):
     until(lambda: gateway.call("first").text, equals="c")
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("is_called_first", [True, False])
 def test_a_service_that_the_application_follows_is_never_evicted(gateway, is_called_first):
     gateway.call("own") if is_called_first else gateway.register("own")

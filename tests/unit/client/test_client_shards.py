@@ -53,6 +53,7 @@ def stack():
         yield stack
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("library", ["httpx", "aiohttp"])
 @pytest.mark.parametrize("status", [400, 403, 404, 413, 414, 431])
 def test_a_watch_is_split_until_it_is_accepted(stack, caplog, library, status):

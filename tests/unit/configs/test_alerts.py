@@ -122,6 +122,7 @@ def test_an_alert_fires_for_each_cluster(tmp_path, alert):
     check_alerts(tmp_path, RULES, samples, {890: [], 920: expected} if is_patient else {0: [], 120: expected}, BY)
 
 
+@pytest.mark.slow
 def test_no_alert_fires_while_the_first_sample_of_its_example_lasts(tmp_path):
     samples = {}
     for number, example in enumerate(FIRING.values()):
@@ -133,7 +134,7 @@ def test_no_alert_fires_while_the_first_sample_of_its_example_lasts(tmp_path):
     check_alerts(tmp_path, RULES, samples, {120: [], 990: []})
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("locations", LOCATIONS)
 @pytest.mark.parametrize(
     ("failing", "alert"),
@@ -179,6 +180,7 @@ def test_a_renamed_job_that_stays_down_for_days_stays_an_alert(tmp_path):
     check_alerts(tmp_path, RULES, samples, {2 * 86_400: [(DOWN, "eu"), (NODE_DOWN, "eu")]}, ["job"], step_s=300)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job", ["artemis-broker", "pods"])
 def test_other_programs_cause_no_alert(tmp_path, job):
     other = {"up": "1x5 0x50", "process_open_fds": "99x50", "process_max_fds": "100x50"}

@@ -67,7 +67,7 @@ def test_only_an_outage_pages():
     assert set(severities.values()) == {"warning"}
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("serving", [{}, {"up": 1}, {"warning": 2}, {"held": 1}, {"failover": 1}, {"always": 1}])
 def test_each_combination_of_states_has_at_most_one_alert(tmp_path, serving):
     choices = [[{}, {name: count}] for name, count in (("failing", 2), ("down", 1), ("starting", 1), ("pulled-out", 1))]

@@ -64,6 +64,7 @@ def modules_of_commands() -> Iterator[str]:
                         yield name.removeprefix("artemis.")
 
 
+@pytest.mark.slow
 def test_the_commands_import_with_the_extra_cli():
     modules = set(modules_of_commands()) - {*SERVER_MODULES, *SERVER_IMPORTS}
     assert {"api.programs.bridge.connections", "api.programs.cli.apply.run", "api.jobs.backups"} <= modules
@@ -93,6 +94,7 @@ def test_an_adapter_imports_with_its_extra(extra):
     assert import_with_only(extra, f"artemis.client.{extra}").stderr == ""
 
 
+@pytest.mark.slow
 def test_the_extra_testing_compresses_without_isal():
     """ISA-L has no wheel for Windows on ARM64."""
     assert "isal" in packages("server") - packages("testing")

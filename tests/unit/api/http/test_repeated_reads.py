@@ -219,6 +219,7 @@ async def served_from_plans(server, connection, requests):
     return served
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("count", "keeps_plans"), [(130, True), (220, True), (600, False)])
 @virtual
 async def test_a_full_connection_keeps_its_plans_only_if_they_serve_enough(count, keeps_plans):

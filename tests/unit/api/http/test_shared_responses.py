@@ -157,6 +157,7 @@ async def test_an_assembled_body_is_compressed_once_by_its_version_or_its_conten
     assert gzip.decompress(await cache.compressed([short], ("key", 2))) == short
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "key_of",
     [

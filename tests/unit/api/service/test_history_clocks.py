@@ -120,7 +120,8 @@ async def missed(member, writes):
     await member.sync()
 
 
-@pytest.mark.sample(3)
+@pytest.mark.slow
+@pytest.mark.ci_sample(4)
 @pytest.mark.parametrize("seed", range(20))
 async def test_the_chart_ends_with_the_true_level_and_why_names_the_last_cause(member, seed):
     random, registered = Random(seed), set()

@@ -59,6 +59,7 @@ async def churn(member, rounds, count=300):
         assert member.disk_bytes() <= member.size_bytes
 
 
+@pytest.mark.slow
 async def test_the_chart_of_a_paused_history_ends_with_the_true_level_and_a_gap(member):
     register(member, at("lab", "orders"))
     await member.sync()
@@ -75,6 +76,7 @@ async def test_the_chart_of_a_paused_history_ends_with_the_true_level_and_a_gap(
     assert (chart.gaps, chart.serving[-7:]) == ([], [1, *[0] * 6])
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("statement", "cause"),
     [("BEGIN", "keeps a transaction open in history.sqlite"), ("BEGIN IMMEDIATE", "has locked history.sqlite")],
@@ -97,6 +99,7 @@ async def test_another_process_pauses_the_history_and_nothing_is_lost(member, st
     assert [row.event.term for row in leaders] == [4, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_a_long_pause_becomes_a_gap_with_its_cause(member, monkeypatch, restarts):
     await outage(member, "orders")
@@ -140,6 +143,7 @@ def leave_free(member, monkeypatch, free_bytes, total_bytes=300 * MIB):
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage(total_bytes, 0, shared_bytes - member.disk_bytes()))
 
 
+@pytest.mark.slow
 async def test_an_idle_history_shrinks_and_keeps_its_newest_events(member, monkeypatch):
     await churn(member, 30)
     await outage(member, "quiet")
@@ -150,6 +154,7 @@ async def test_an_idle_history_shrinks_and_keeps_its_newest_events(member, monke
     assert len(await names(member, "quiet")) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("has_log_failed", "enough_mib", "short_mib"), [(False, 70, 45), (True, 80, 70)])
 async def test_a_history_that_cannot_shrink_is_deleted_only_if_the_log_needs_the_space(
     member, monkeypatch, has_log_failed, enough_mib, short_mib

@@ -40,6 +40,7 @@ def member(tmp_path):
     member.close()
 
 
+@pytest.mark.slow
 async def test_a_busy_service_loses_its_own_minor_events_first_and_the_files_stay_within_the_size(member):
     await outage(member, "quiet")
     await outage(member, "busy")

@@ -94,7 +94,7 @@ async def test_a_period_outlasts_the_events_of_its_busy_service(member):
     assert (await member.outage_page()) == ([before], None, 0, [], None)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("length", "count"), [(10, 100), (5_000, 2)])
 async def test_jobs_evict_only_orderly_periods(member, length, count):
     outage(member, "orders")
@@ -138,6 +138,7 @@ async def test_a_flapping_service_evicts_only_its_own_periods(member):
     assert (await member.outage_page()).complete_since_ms == page.complete_since_ms
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_teams", [True, False])
 @pytest.mark.parametrize("names", [1_000, 100])
 async def test_ended_periods_never_evict_an_ongoing_one(member, has_teams, names):
@@ -153,6 +154,7 @@ async def test_ended_periods_never_evict_an_ongoing_one(member, has_teams, names
     assert bool(await listed(member, service_id="shop-ended")) == has_teams
 
 
+@pytest.mark.slow
 async def test_a_team_whose_outages_never_end_evicts_only_its_own(member):
     apply(member, Transaction((), (EditTeams((Team("batch", ("job-",)),)),)))
     outage(member, "ended")

@@ -119,6 +119,7 @@ def test_the_weights_of_a_rule_that_java_restores_are_its_first() -> None:
     assert orders.shares() == {"v1": 90, "v2": 10}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("staged", [False, True])
 def test_a_trimmed_log_gives_the_whole_earlier_weights_or_none(staged) -> None:
     restored = []
@@ -407,6 +408,8 @@ def test_three_releases_in_every_order_follow_the_model(first) -> None:
         check_releases([first, *later], 10, chance.choices(STOPS, k=3))
 
 
+@pytest.mark.sample(1)
+@pytest.mark.ci_sample(3)
 @pytest.mark.parametrize("seed", range(6))
 def test_three_releases_with_repeated_and_omitted_steps_follow_the_model(seed) -> None:
     chance = random.Random(seed)

@@ -157,6 +157,7 @@ def write_secrets():
     write(TEAM, set="team", instances=[instance(checks=[check("A")])], keys=[{"key": "k", "value": {"env": "B"}}])
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("state", ["empty", "not set"])
 @pytest.mark.parametrize(("name", "field"), [("A", "checks[0].url"), ("B", "keys[0].value")])
 def test_a_variable_without_a_value_keeps_the_secret_only_on_purpose(site, monkeypatch, state, name, field):

@@ -13,6 +13,7 @@ from artemis.api.programs.cli.apply import formats
 from artemis.api.programs.cli.apply.files import FileSet
 from artemis.api.programs.cli.apply.report import change_lines
 from artemis.api.service.apply.describing import as_written, describe_key, difference
+from tests.support.examples import examples
 
 FORMATS = ("toml", "yaml", "json")
 ORDINARY = [
@@ -73,7 +74,7 @@ def test_a_joiner_or_selector_that_affects_nothing_is_escaped(text):
         assert "\\u" in view
 
 
-@settings(max_examples=150)
+@settings(max_examples=examples(150))
 @given(ANY_TEXT)
 def test_only_control_characters_need_base64_and_every_export_reads_back(text):
     key = describe_key("k", text.encode(), 0)

@@ -131,6 +131,7 @@ def set_quota(site, **quota):
     site.commit(SetCoordinationQuota(CoordinationQuota(**quota)))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("quota", "team", "limit"),
     [

@@ -113,6 +113,7 @@ def test_single_writes_are_reverted_by_one_restore_which_can_be_undone(site):
     assert site.keys() == wrong
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("repair", ["restore k --to {good}", "undo {first}"])
 def test_the_good_value_outlasts_a_job_that_repeats_a_wrong_one(site, repair):
     good = put(site, "k", "k/same")
@@ -144,6 +145,7 @@ def test_repeated_imports_neither_evict_the_good_values_nor_hinder_the_undo_of_t
     assert site.keys() == good
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("repair", ["undo", "restore"])
 @pytest.mark.parametrize("importer", ["the same token", "another token"])
 def test_an_import_of_most_of_the_budget_is_reverted(site, repair, importer):
@@ -177,6 +179,7 @@ def test_a_large_import_names_the_restore_that_reverts_it(site):
     assert "kv restore" not in site.run("kv import keys.json")
 
 
+@pytest.mark.slow
 def test_undos_that_overflow_the_budget_do_not_evict_the_writes_that_are_still_to_be_undone(site):
     batches = [NAMES[start : start + 10] for start in range(0, len(NAMES), 10)]
     limit_versions(site, 150_000)

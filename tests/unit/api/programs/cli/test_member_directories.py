@@ -162,6 +162,7 @@ def test_a_moved_member_gets_its_address_everywhere():
     assert (hosts("n2"), settings("n3")["peers"]["n2"]) == (["n2", "registry.example", "::1"], "[::1]:9444")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change", ["add n4 127.0.0.4:9443", "replace n2 n4 127.0.0.4:9443", "move n2 127.0.0.4:9443", "remove n2"]
 )

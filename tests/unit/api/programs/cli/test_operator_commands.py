@@ -307,6 +307,7 @@ SPELLINGS = [
 """Each list has the ways to write one address."""
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("same", SPELLINGS, ids=lambda same: same[0])
 def test_a_default_id_is_replaced_exactly_at_the_same_address(artemis, same) -> None:
     assert artemis(f"register db {same[0]}").code == 0

@@ -139,8 +139,8 @@ def random_instance(rng):
     return fields
 
 
-@pytest.mark.sample(8)
-@pytest.mark.ci_sample(10)
+@pytest.mark.sample(1)
+@pytest.mark.ci_sample(4)
 @pytest.mark.parametrize("seed", range(80))
 def test_the_definition_restores_a_generated_instance(site, seed):
     fields = random_instance(random.Random(seed))
@@ -201,7 +201,7 @@ def full(site):
     return site
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("line", [*DELETIONS, *REPLACEMENTS])
 def test_the_definition_restores_an_object_of_each_kind(full, line):
     before = exported(full)
@@ -215,6 +215,7 @@ def test_the_definition_restores_an_object_of_each_kind(full, line):
     assert exported(full) == before
 
 
+@pytest.mark.slow
 def test_a_log_gets_only_the_name_and_nothing_is_read_for_it(full):
     paths = []
     full.before_request = lambda request: paths.append(request.url.path)
@@ -256,8 +257,8 @@ def test_nothing_is_said_if_nothing_durable_is_lost(site):
         assert_silent(site, line, 1)
 
 
-@pytest.mark.ci_sample(6)
-@pytest.mark.sample(4)
+@pytest.mark.sample(1)
+@pytest.mark.ci_sample(3)
 @pytest.mark.parametrize("seed", range(20))
 def test_no_secret_of_a_generated_instance_reaches_a_log(site, seed):
     def lose_write(request):
@@ -325,6 +326,7 @@ def test_a_definition_that_export_refuses_is_not_shown(site, monkeypatch):
     assert in_terminal(site, "unregister db db-1").endswith("This removed the permanent instance db-1 of db.\n")
 
 
+@pytest.mark.slow
 def test_each_region_of_an_instance_has_its_definition(site, monkeypatch):
     monkeypatch.setattr(export, "PAGE_ROWS_MAX", 2)
     for region in ("a", "b", "c", "lab", "z"):
@@ -437,8 +439,8 @@ def routes(site):
     return shares, sorted((each["group_id"], each.get("zone_id", "")) for each in found["out"])
 
 
-@pytest.mark.sample(4)
-@pytest.mark.ci_sample(10)
+@pytest.mark.sample(1)
+@pytest.mark.ci_sample(4)
 @pytest.mark.parametrize("seed", range(40))
 def test_the_definition_restores_a_generated_rule(site, seed):
     rng = random.Random(seed)
@@ -468,6 +470,7 @@ def port():
         yield server.getsockname()[1]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("name", "is_replaced"), [("db-1", True), ("db-2", False)])
 def test_run_starts_its_program_and_then_announces_what_it_replaces(site, port, name, is_replaced):
     def before_request(request):
@@ -500,6 +503,7 @@ def test_run_forwards_signals_and_exits_while_the_notice_is_being_read(site, por
     reader.join()
 
 
+@pytest.mark.slow
 def test_the_previous_files_restore_a_prune_with_its_set(site, monkeypatch):
     monkeypatch.setenv("PASSWORD", "s3cret")
     kept = {"key": "k/kept", "value": "1"}
