@@ -21,10 +21,12 @@ NO_QUICK_TESTS = re.compile(
     rb"\npytestmark = \[?\s*(pytest\.mark\.\w+,\s+)*pytest\.mark\.(slow|tools|repetition)[,\]\n]"
 )
 SAMPLED = ("tests/contract/", *(f"tests/unit/api/{name}/" for name in ("programs", "protocols", "service")))
-"""Nearly every case in these folders builds an application, so ``sample(DEFAULT_SAMPLE)`` is their default."""
-UNSAMPLED = ("tests/contract/golden/", "tests/contract/common/test_http_")
-"""The exceptions. On the newest Python, CI runs only their quick cases (``make test-interpreter``)."""
-DEFAULT_SAMPLE = 2
+"""Nearly every case in these folders builds an application, so ``sample(1)`` is their default."""
+UNSAMPLED = tuple(
+    f"tests/contract/{name}"
+    for name in ("golden/", "common/test_http_", "instances/test_registry_snake.py", "instances/test_discovery.py")
+)
+"""The exceptions: files of ``make test-interpreter``, and those that ``make test`` repeats without the fast path."""
 ONLY_REPETITIONS = pytest.StashKey[set[str]]()
 """The collected tests of which CI runs no case, as ``path::function``."""
 COUNTERPARTS = pytest.StashKey[set[str]]()
@@ -92,7 +94,7 @@ def mark_unsampled_cases(cases):
     if mark := cases[0].get_closest_marker("sample"):
         (size,) = mark.args
     elif cases[0].nodeid.startswith(SAMPLED) and not cases[0].nodeid.startswith(UNSAMPLED):
-        size = DEFAULT_SAMPLE
+        size = 1
     else:
         return
     quick = [case for case in cases if is_quick(case)]

@@ -37,7 +37,6 @@ def needed(site: Site) -> dict[tuple[str, str], Permission | None]:
     return doors
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("part", range(7))
 def test_each_door_opens_for_its_right_and_those_above_it_only(part: int) -> None:
     site = Site()

@@ -32,7 +32,6 @@ def ask(method: str, path: str, headers: dict[str, str], **settings: Any) -> htt
     return answer
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("origin", ["http://evil.example", "http://n1.test:9090", "http://n1.test", "null", ""])
 @pytest.mark.parametrize(("method", "path"), [*PATHS, ("OPTIONS", REGISTER)])
 def test_a_page_of_another_origin_is_refused(method: str, path: str, origin: str) -> None:
@@ -43,7 +42,6 @@ def test_a_page_of_another_origin_is_refused(method: str, path: str, origin: str
     assert "access-control-allow-origin" not in answer.headers
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(("method", "path"), PATHS)
 def test_an_allowed_page_may_read_the_answer(method: str, path: str) -> None:
     plain = ask(method, path, {})
@@ -64,7 +62,6 @@ def test_the_preflight_of_an_allowed_page_gets_what_it_asks_for() -> None:
     assert answer.headers["access-control-allow-headers"] == "x-one, x-two"
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "headers",
     [
@@ -83,7 +80,6 @@ def test_a_page_of_the_same_origin_works(headers: dict[str, str]) -> None:
         assert ask(method, path, headers, allowed_hosts=("registry.corp.example",)).status_code == 200
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "host", ["evil.example:8080", "n1.test.evil.example", "10.0.0.1.evil.example", "evil.example."]
 )
@@ -105,7 +101,6 @@ def test_clients_that_are_no_browsers_may_use_any_name(headers: dict[str, str]) 
         assert ask(method, path, {"host": "registry.elsewhere.example", **headers}).status_code == 200
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("path", ["/ws", "/artemis/websocket/registry/heartbeat", "/api/watch?since=0"])
 @played
 async def test_websockets_follow_the_same_rules(path: str) -> None:

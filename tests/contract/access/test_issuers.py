@@ -216,7 +216,6 @@ def test_unknown_keys_cause_few_fetches_and_choose_no_url(site, provider, monkey
     assert provider.requests == [DISCOVERY, "/keys"] * refresh.DEMAND_BURST
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("fault", [503, {"keys": []}])
 def test_the_leader_follows_the_provider_and_keeps_the_keys_through_an_outage(site, provider, monkeypatch, fault):
     for name in ("POLL_S", "REFRESH_S", "DEMAND_INTERVAL_S"):

@@ -77,7 +77,6 @@ INVALID = [
 ]
 
 
-@pytest.mark.sample(5)
 @pytest.mark.parametrize(("reason", "make"), INVALID)
 def test_an_invalid_jwt_gets_its_reason_and_appears_nowhere(shared, caplog, reason, make):
     caplog.set_level(logging.DEBUG, "artemis")
@@ -124,7 +123,6 @@ def test_a_jwt_is_presented_like_a_secret(shared):
     assert shared.ask(f"/v1/catalog/services?token={text}", method="GET").status_code == 200
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("login", [PROXY_LOGIN, "Basic !", "Bearer of-the-proxy", "Negotiate abc"])
 @pytest.mark.parametrize("order", [1, -1])
 def test_the_login_of_a_proxy_does_not_hide_a_token(shared, login, order):
@@ -184,7 +182,6 @@ def test_issuers_with_one_url_keep_their_tokens_and_sessions_apart(site):
 ONLY_BOB = [{"name": "sub", "value": "bob"}]
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("change", "status"),
     [

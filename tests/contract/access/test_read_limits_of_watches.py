@@ -136,7 +136,6 @@ async def test_a_blocking_list_has_the_limit_of_its_end_and_is_not_woken_by_othe
         assert set((await limited).json()) == {"shop", "cart"}
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("prefixes", "status"), [(["other"], 503), (["stock", "other"], 200)])
 @played
 async def test_a_read_is_not_sent_if_the_limit_has_narrowed_meanwhile(prefixes, status):

@@ -34,7 +34,6 @@ def rotate(site, **fields):
     return site.admin("tokens/rotate", {"id": "shop", **fields}).json()["token"]
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("field", FIELDS)
 @pytest.mark.parametrize("values", [[], ["b", "c"]])
 def test_an_update_changes_only_what_it_names(shared, field, values):
@@ -146,7 +145,6 @@ def test_a_token_without_a_secret_cannot_get_one(shared):
     assert [shared.admin("tokens/rotate", {"id": name}).status_code for name in ("machine", "people")] == [409, 409]
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("name", "is_covered"),
     [("pay", True), ("PAY", True), ("payroll", False), ("payE", False), ("pa", False), ("pay@x", False)],

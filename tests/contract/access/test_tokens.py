@@ -198,7 +198,6 @@ def test_the_last_use_of_tokens_is_stored(monkeypatch: pytest.MonkeyPatch) -> No
     }  # fmt: skip
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("body", "named"),
     [

@@ -43,14 +43,12 @@ def clusters(request):
     return Restored(EPOCH_MS, writes=2), Restored(EPOCH_MS + request.param, writes=5)
 
 
-@pytest.mark.sample(1)
 def test_a_long_poll_is_compacted(clusters) -> None:
     first, second = clusters
     response = second.api.get(f"/api/watch?since={first.revision}&wait=0")
     assert (response.json().get("compacted"), response.json()["revision"]) == (True, second.revision)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("consistency", ["linearizable", "session"])
 @pytest.mark.parametrize("path", ["/api/discovery/services-delta.json", "/api/discovery/services-delta"])
 def test_a_delta_is_compacted(clusters, path: str, consistency: str) -> None:
@@ -60,7 +58,6 @@ def test_a_delta_is_compacted(clusters, path: str, consistency: str) -> None:
     assert "x-artemis-compacted" in response.headers, response.text
 
 
-@pytest.mark.sample(1)
 def test_a_blocking_query_of_consul_returns_at_once_with_another_index(clusters) -> None:
     first, second = clusters
     index = first.api.get("/v1/health/service/orders").headers["x-consul-index"]
@@ -69,7 +66,6 @@ def test_a_blocking_query_of_consul_returns_at_once_with_another_index(clusters)
         assert response.headers["x-consul-index"] == str(second.revision + 1) != index
 
 
-@pytest.mark.sample(1)
 def test_a_eureka_delta_makes_the_client_fetch_everything(clusters) -> None:
     _, second = clusters
     delta, full = (

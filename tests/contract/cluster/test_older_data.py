@@ -53,7 +53,6 @@ def node_with_data_of(log_format: int, how: str) -> Api:
     return Api(node, HttpSettings(region_id="lab", consul=True, allowed_hosts=("node.test",)))
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("how", ["from the log", "from a snapshot"])
 @pytest.mark.parametrize("log_format", [2, 5])
 def test_every_reader_of_changes_works(log_format: int, how: str) -> None:

@@ -60,7 +60,6 @@ NOBODY_KNOWS = {
 }
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("kind", KINDS)
 def test_get_and_post_give_the_same_answer_under_every_path(kind: str) -> None:
     api = Api(LoopbackCluster()["n1"], HttpSettings(contexts=("/ctx",)))

@@ -133,7 +133,6 @@ def test_any_long_read_stops_at_its_deadline():
     assert "request_timeout_ms_max" in response.text
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("make_node", "path", "size"),
     [
@@ -168,7 +167,6 @@ def test_an_amplified_response_is_streamed_in_little_memory(make_node, path, siz
     story()
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "path",
     [

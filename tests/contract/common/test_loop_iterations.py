@@ -100,7 +100,6 @@ def test_the_longest_turn_does_not_depend_on_the_size_of_the_registry(
     assert not grown
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("service_of", ["s{}x".format, "big".format], ids=["many-services", "one-service"])
 @pytest.mark.parametrize("path", ["/eureka/apps", "/eureka/apps/delta", "/api/discovery/prometheus"])
 def test_large_instances_do_not_share_a_turn(
@@ -125,7 +124,6 @@ def test_pages_of_large_instances_are_short_and_miss_none() -> None:
     assert [row["instance_id"] for row in first["instances"] + second["instances"]] == [f"i{n}" for n in range(8)]
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("zones", "operations", "reason", "code"),
     [

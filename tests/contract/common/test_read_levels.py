@@ -48,7 +48,6 @@ def test_a_read_that_asks_for_nothing_is_answered_as_stale_with_its_age(path: st
     assert answer.headers["x-artemis-apply-lag-ms"] == "900"
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(("path", "body"), READS)
 @pytest.mark.parametrize("asked", ["linearizable", "LINEARIZABLE"])
 def test_a_read_that_asks_for_linearizable_is_refused_and_never_downgraded(path: str, body: object, asked: str) -> None:

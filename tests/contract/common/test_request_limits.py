@@ -48,7 +48,6 @@ async def test_a_websocket_heartbeat_may_name_5000_instances():
         assert await talk.ask(body) == SUCCESS
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("settings", "count"), [(HttpSettings(), 5_000), (HttpSettings(items_max=6_000), 6_000)])
 def test_a_lookup_may_name_items_max_services_with_discovery_data(settings, count):
     data = {f"key{number}": "value" for number in range(5)}

@@ -86,7 +86,6 @@ def test_pages_say_when_there_is_more_than_they_show(monkeypatch: pytest.MonkeyP
     assert "Showing" not in console.get("history", service="orders").text
 
 
-@pytest.mark.sample(4)
 @pytest.mark.parametrize("name", PAGES)
 def test_each_page_shows_hostile_names_as_text_and_takes_nothing_from_elsewhere(name: str) -> None:
     console = Console()
@@ -109,7 +108,6 @@ def test_each_page_shows_hostile_names_as_text_and_takes_nothing_from_elsewhere(
     assert not [link for link in others if not link.startswith(("http://192.168.1.100", "http://n"))]
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", PAGES)
 def test_each_page_names_the_command_and_the_json_that_say_the_same(name: str) -> None:
     console = Console()
@@ -125,7 +123,6 @@ def test_each_page_names_the_command_and_the_json_that_say_the_same(name: str) -
     assert_command_exists(page)
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "page",
     [
@@ -145,7 +142,6 @@ def test_the_commands_of_filtered_lists_and_actions_exist(page: str) -> None:
     assert_command_exists(Console().get(page))
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["--server=http://127.0.0.1:9", "-q", "a'b $(c)"])
 @pytest.mark.parametrize(
     "page", ["history", "outages", "why", "checks", "traffic", "listeners", "unregister", "pull-out"]
@@ -297,7 +293,6 @@ def test_after_log_in_the_form_is_there_again() -> None:
     assert console.api.get("/ui/log-in").headers["location"] == "./"
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("headers", "status"),
     [
@@ -381,7 +376,6 @@ def test_all_who_look_at_a_page_share_it(monkeypatch: pytest.MonkeyPatch) -> Non
     assert rendered == ["services"]
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("reader", "status"),
     [
@@ -445,7 +439,6 @@ def test_browsers_may_cache_the_script():
     assert answer.headers["content-type"].startswith("text/javascript")
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("path", ["replication/registry/services.json", "discovery/services", "snapshot"])
 def test_the_console_is_no_second_way_to_the_whole_api(path: str) -> None:
     assert Console().api.get(f"/ui/api/{path}").status_code == 404
@@ -468,7 +461,6 @@ def test_a_client_that_leaves_within_a_form_is_no_error() -> None:
     send.assert_not_called()
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("page", [*PAGES, "pull-out?ip=10.0.0.1", "no/such/page", "api/why"])
 def test_no_link_leaves_the_path_prefix_of_a_proxy(page: str) -> None:
     console = Console()
@@ -484,7 +476,6 @@ def test_no_link_leaves_the_path_prefix_of_a_proxy(page: str) -> None:
         assert name in (*PAGES, *ACTIONS, "log-in", "log-out", page) or name.startswith(("static/", "api/")), url
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("given", ["https://evil.test/", "javascript:alert(1)", "\\\\evil.test", "../api/tokens", ""])
 def test_logging_in_never_redirects_out_of_the_console(given: str) -> None:
     console = Console(access=AccessSettings(mode="enforce"))

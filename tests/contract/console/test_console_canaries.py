@@ -70,7 +70,6 @@ def test_a_canary_is_set_raised_rolled_back_and_deleted(console):
     assert (shares(console), looked_up(console)) == ({}, ["a", "b", "c"])
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("percent", ["101", "-1", "nan", "ten"])
 def test_a_wrong_share_is_named_and_changes_nothing(console, percent):
     page = preview(console, percent)
@@ -170,7 +169,6 @@ def test_a_canary_is_promoted(console):
     assert shares(console) == {"stable": "0%", "next": "100%"}
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("action", "share"), [("canary", "25%"), ("promote", "100%")])
 def test_discarding_staged_weights_takes_force(console, action, share):
     console.confirm("canary", preview(console, "10"))

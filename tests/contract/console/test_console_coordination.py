@@ -250,7 +250,6 @@ def test_a_key_is_created_only_if_it_does_not_exist():
     assert entry(console, "config/a=b ").value == b"one\ntwo"
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("value", "encoding"),
     [

@@ -28,7 +28,6 @@ def submit(console, action, **form):
     return console.get(response.headers["location"])
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("action", "target", "name"),
     [

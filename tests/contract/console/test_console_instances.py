@@ -35,7 +35,6 @@ def test_an_instance_shows_its_state_and_why_its_checks_metadata_and_history():
     assert "registered" in page.column("Event")
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["a/../b?c=d&e#f", "größe 😀", HOSTILE])
 def test_the_actions_of_an_instance_return_to_its_page(name):
     console = Console()
@@ -81,7 +80,6 @@ def test_a_misspelled_instance_gets_the_nearest_match():
     console.get("instance", status=404, service="orders")
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("status", ["warning", "pulled-out", "held"])
 def test_a_registered_status_cannot_pose_as_a_state(status):
     console = Console()

@@ -39,7 +39,6 @@ def test_each_state_has_its_own_mark(shop):
     assert shop.get("services").column("Problems and pull-outs") == ["", "1 down 1 failing 1 pulled out"]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("query", "instances", "services"),
     [
@@ -78,7 +77,6 @@ def test_a_wrong_filter_is_named_and_stays_text(shop):
     assert [attributes.get("value") for _, attributes in page.found].count(HOSTILE) == 6
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("sort", "order"),
     [
@@ -140,7 +138,6 @@ def test_a_service_page_shows_its_route_rule_with_the_real_shares(shop):
     assert "10% configured, but no instance is available" in page.text
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("page", ["", "history", "service?id=orders"])
 def test_one_action_is_one_row_of_the_history(page):
     console = Console()

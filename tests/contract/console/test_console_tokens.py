@@ -83,7 +83,6 @@ def test_whoever_replaces_their_own_token_sees_the_new_secret(console):
     assert works(console, create(console, **replacement(console, "ann", "admin")))
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("fields", "problem"),
     [

@@ -532,7 +532,6 @@ def test_node_maintenance_covers_the_services_of_one_host_in_every_view(api, a, 
     assert [each["service_id"] for each in api.get("/api/discovery/services").json()["services"]] == ["web"]
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "path",
     [
@@ -647,7 +646,6 @@ def test_any_host_deregisters_an_instance_of_an_earlier_release(api, a):
 # Refusals and tokens
 
 
-@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("fields", "message"),
     [

@@ -67,7 +67,6 @@ def test_a_service_has_instances_with_checks(api: Api) -> None:
     }
 
 
-@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("path", "ids"),
     [

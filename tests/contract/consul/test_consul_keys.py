@@ -134,7 +134,6 @@ def test_limits(cluster, consul):
         assert (response.status_code, "quota_keys = 1" in response.text) == (507, True)
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("path", "write", "status"),
     [
@@ -203,7 +202,6 @@ def test_without_a_quorum_only_stale_reads_are_served(cluster, consul):
     assert consul.get("kv/a?stale").headers["x-consul-knownleader"] == "false"
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("request_", [("GET", "kv/a?consistent"), ("PUT", "kv/a"), ("PUT", "session/renew/{}")])
 def test_a_request_waits_through_an_election(cluster, consul, request_):
     session = consul.session()

@@ -159,7 +159,6 @@ def test_protection_holds_nodes_that_fall_silent_together(a, cluster):
     assert 10 < len(addresses(a.api)) < 20
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("path", "node"), [("health/service/db", "ext"), ("catalog/node/ext", "ext"), ("catalog/nodes", "empty")]
 )
@@ -218,7 +217,6 @@ SHOP_WRITES = {
 }
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("billing_first", [True, False])
 @pytest.mark.parametrize("billing", BILLING)
 @pytest.mark.parametrize("write", SHOP_WRITES)
@@ -302,7 +300,6 @@ def test_a_check_from_format_6_keeps_its_scope_when_a_token_updates_it():
 SHOP_DISK = {"Node": A, "CheckID": "disk", "ServiceID": "shop"}
 
 
-@pytest.mark.sample(4)
 @pytest.mark.parametrize("is_updated", [False, True])
 @pytest.mark.parametrize(
     ("path", "body", "status"),
@@ -374,7 +371,6 @@ def views_of_the_member(shared):
     return {str([node[name] for name in ("ID", "Node", "Address", "TaggedAddresses", "Meta")]) for node in nodes}
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("path", ["catalog/register", "txn"])
 def test_a_token_that_writes_the_node_of_a_member_moves_only_its_own_service(path):
     shared = Shared()
@@ -471,7 +467,6 @@ def restored(cluster):
     return new
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("source", ["log", "snapshot", "backup"])
 def test_nodes_of_format_6_are_migrated_with_their_checks_and_maintenance(source):
     cluster = old_logs.replayed("6-many-nodes")

@@ -123,7 +123,6 @@ def written_check(status, service_id=""):
     return "catalog/register", {"Node": HOST, "Address": HOST, "Check": check}
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("check", "event", "survives"),
     [
@@ -180,7 +179,6 @@ def test_after_a_restore_nobody_locks_until_former_holders_have_stopped(cluster,
     assert [consul.put(f"{key}?acquire={waiter}") for key in "abc"] == [True] * 3
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("service_id", ["", "api"])
 def test_an_overload_holds_a_ttl_check_but_no_session(cluster, consul, service_id):
     consul.write("agent/service/register", {"Name": "api", "Address": "10.0.0.1", "Port": 80})

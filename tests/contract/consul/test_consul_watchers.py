@@ -247,7 +247,6 @@ async def test_each_datacenter_has_its_own_list_and_watchers():
 # The deadline
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("path", [SERVICES, "catalog/nodes", "health/state/any", "health/service/orders?passing"])
 @pytest.mark.parametrize("is_large", [False, True])
 @pytest.mark.parametrize("wait_s", [2, 5])
@@ -346,7 +345,6 @@ async def test_queries_for_the_catalog_share_their_quorum_rounds(path, is_shared
     assert rounds_used == 1 if is_shared else rounds_used >= 30
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("path", [SERVICES, "health/service/stock", "health/state/any"])
 @pytest.mark.parametrize("wait", ["10ms", "1s", "1m"])
 @in_virtual_time
@@ -367,7 +365,6 @@ async def test_a_lagging_followers_query_misses_no_earlier_write(path, wait):
     earlier.cancel()
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("path", [SERVICES, "health/service/stock"])
 @pytest.mark.parametrize("wait_ms", [500, 1_000, 2_000])
 @in_virtual_time

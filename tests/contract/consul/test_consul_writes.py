@@ -72,7 +72,6 @@ def failing(node, number):
     return attempts
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", WRITES)
 def test_a_write_is_one_proposal_and_changes_nothing_if_that_fails(name):
     cluster, host = populated()
@@ -91,7 +90,6 @@ def test_a_write_is_one_proposal_and_changes_nothing_if_that_fails(name):
     assert view_of(host) == after
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", WRITES)
 def test_a_retry_at_another_member_gets_the_first_result_and_writes_nothing(name):
     cluster, host = populated()
@@ -104,7 +102,6 @@ def test_a_retry_at_another_member_gets_the_first_result_and_writes_nothing(name
     assert state_of(cluster) == unchanged
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", WRITES)
 def test_no_write_ignores_if_match(name):
     cluster, host = populated()
@@ -180,7 +177,6 @@ def test_the_audit_line_of_a_removed_node_counts_its_instances_and_names_some(tm
 # The state decides whose service a call reaches
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("path", ["service/deregister/web-1", "check/fail/service:web-1"])
 @pytest.mark.parametrize("first", [A, B])
 @pytest.mark.parametrize("departures_max", [4, 20_000])
@@ -258,7 +254,6 @@ def test_a_new_service_gets_the_address_that_its_node_has_when_it_is_stored():
 # Services from version 0.2.0
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("percent", [35, 100])
 def test_no_report_fails_for_the_quota(percent):
     cluster = LoopbackCluster()

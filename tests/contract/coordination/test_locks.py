@@ -162,7 +162,6 @@ def test_a_node_without_a_quorum_never_says_that_a_session_has_ended(nodes):
     assert nodes.two.send("GET", "locks").status_code == 503
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("field", "body"),
     [

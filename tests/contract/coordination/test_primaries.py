@@ -102,7 +102,6 @@ def marked(rows):
     }
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("register", [native, consul_agent, consul_catalog, eureka])
 def test_only_the_holder_is_the_primary_and_own_tags_return_afterwards(register):
     orders = Orders(register, "blue,primary")
@@ -202,7 +201,6 @@ def test_the_cluster_moves_the_tag_in_the_entry_that_hides_the_primary_and_does_
     assert (refused.status_code, refused.json()["code"]) == (409, "conflict")
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("register", [native, consul_agent, eureka])
 def test_a_move_wakes_watches_and_blocking_queries_and_is_in_the_history(register):
     orders = Orders(register)

@@ -55,7 +55,6 @@ def put(api, path):
     assert api.send("PUT", path).status_code == 200
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("fields", "url", "health_check_url"),
     [
@@ -231,7 +230,6 @@ def test_a_request_id_makes_a_retry_return_the_first_result(api):
     assert "a different request" in sent("POST", ORDERS, "a", {"instance": INSTANCE | {"ipAddr": "10.0.0.1"}}).text
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("method", "path"),
     [

@@ -91,7 +91,6 @@ def test_a_long_note_and_a_token_in_the_body_get_a_warning(host):
     assert "WriteRequest: has no effect" in warnings_of(asyncio.run(host.sending("PUT", "catalog/register", body)))
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("fields", "warning", "shown"),
     [
@@ -126,7 +125,6 @@ def test_ignored_eureka_parameters_get_a_warning(api):
     assert warnings_of(api.get("/eureka/apps")) == ""
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("path", ["health/service/web", "catalog/services", "agent/services"])
 @pytest.mark.parametrize("parameter", ["near=_agent", "cached", "pretty"])
 def test_a_consul_read_warns_of_a_parameter_that_has_no_effect(api, host, path, parameter):
@@ -135,7 +133,6 @@ def test_a_consul_read_warns_of_a_parameter_that_has_no_effect(api, host, path, 
     assert warnings_of(api.get(f"/v1/{path}")) == ""
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "sidecar",
     [

@@ -28,7 +28,6 @@ def send(api, headers, protocol, addresses):
     return api.post("/eureka/apps/shop", {"instance": INSTANCE | {"app": "shop"} | fields}, **headers)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("protocol", ["artemis", "eureka", "metadata"])
 def test_a_million_names_are_refused_before_they_are_authorized_or_proposed(protocol, monkeypatch):
     node = LoopbackCluster()["n1"]
@@ -41,7 +40,6 @@ def test_a_million_names_are_refused_before_they_are_authorized_or_proposed(prot
     assert (len(authorized) < 5, node.proposed) == (True, [])
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("field", ["secureVipAddress", "instanceId", "hostName", "ipAddr", "homePageUrl", "metadata"])
 def test_no_other_oversized_eureka_field_reaches_the_log(field):
     node, text = LoopbackCluster()["n1"], "a." * 100_000

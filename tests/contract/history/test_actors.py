@@ -135,7 +135,6 @@ def random_history(rng, log_format):
     return node, Caller(Api(node).app)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("seed", "log_format"), [(1, 9), (2, 9), (3, 8)])
 @pytest.mark.parametrize("collapse", ["true", "false"])
 def test_pages_and_filters_agree_with_the_whole_history(seed, log_format, collapse, monkeypatch):

@@ -134,7 +134,6 @@ def test_if_match_and_if_none_match_say_it_for_one_instance() -> None:
     assert "etag" not in absent.headers
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("headers", "named"),
     [
@@ -232,7 +231,6 @@ def test_another_condition_is_another_request(first: dict[str, str], second: dic
     assert again.json()["responseStatus"]["errorCode"] == "request-id-reused"
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("path", "body", "form"),
     [

@@ -39,7 +39,6 @@ def test_a_filter_hides_instances_from_every_look_up(path: str) -> None:
     assert [each["instance_id"] for each in service["instances"]] == ["a"]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("path", "part"),
     [
@@ -81,7 +80,6 @@ def clock(monkeypatch):
     return now
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "path",
     [

@@ -72,7 +72,6 @@ def marked(instances: list[dict[str, object]]) -> set[object]:
     return {instance.get("instanceId") or instance.get("instance_id") for instance in instances if "held" in instance}
 
 
-@pytest.mark.sample(4)
 @pytest.mark.parametrize("revisions", ["false", "true"])
 @pytest.mark.parametrize(
     ("path", "body"),

@@ -54,7 +54,6 @@ def test_of_two_copies_in_one_request_the_last_wins() -> None:
     assert found(api) == [camel_instance(instanceId="I1", port=2)]
 
 
-@pytest.mark.sample(5)
 @pytest.mark.parametrize("operation", OPERATIONS)
 @pytest.mark.parametrize(
     ("changed", "text"),
@@ -165,7 +164,6 @@ def test_another_region_is_refused_per_instance_where_the_node_says_so(operation
     }
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("changed", "ttl_ms"),
     [
@@ -224,7 +222,6 @@ def _late(cluster: LoopbackCluster) -> None:
     cluster.order_delay_ms = 10_000
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("operation", OPERATIONS)
 @pytest.mark.parametrize(
     ("trouble", "outcome"),

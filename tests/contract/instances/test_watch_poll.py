@@ -195,7 +195,6 @@ def test_a_node_that_is_not_believed_any_more_tells_no_changes() -> None:
     assert answer.json()["response_status"]["error_code"] == "service-unavailable"
 
 
-@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("query", "named"),
     [

@@ -152,7 +152,6 @@ async def test_a_node_that_is_not_believed_any_more_tells_no_changes() -> None:
         assert site.metric("artemis_watch_changes_total", kind="socket") == 0
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("message", "named"),
     [
@@ -180,7 +179,6 @@ async def test_a_message_that_is_not_understood_is_refused_by_name(message: str,
         assert (await closed(talk))[0] == CloseCode.POLICY_VIOLATION
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("path", "status", "named"),
     [

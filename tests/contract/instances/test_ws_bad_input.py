@@ -93,7 +93,6 @@ def test_no_text_ends_a_session(path: str, caplog: pytest.LogCaptureFixture) -> 
     assert [record.message for record in caplog.records if record.levelname in ("ERROR", "CRITICAL")] == []
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("path", [HEARTBEAT, CHANGES, ALL_CHANGES, "/ws", "/api/watch"])
 def test_a_socket_does_not_keep_its_last_message(path: str) -> None:
     size = 900_000

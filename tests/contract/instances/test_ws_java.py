@@ -15,7 +15,6 @@ from tests.support.loopback import LoopbackCluster
 from tests.support.sockets import CHANGES, HEARTBEAT, brief, played, serving
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("prefix", ["/artemis/websocket", "/artemis/ws", "/websocket", "/ws", "/ctx/ws"])
 @played
 async def test_every_generation_of_clients_finds_its_paths(prefix: str) -> None:

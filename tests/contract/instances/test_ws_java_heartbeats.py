@@ -82,7 +82,6 @@ async def test_a_large_answer_comes_in_messages_a_java_client_can_take() -> None
         assert heard == ids
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("said", "message"),
     [

@@ -70,7 +70,6 @@ async def test_changes_of_several_services_keep_their_order() -> None:
         ]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("said", "message"),
     [

@@ -135,7 +135,6 @@ def test_a_full_store_refuses_whole_transactions_and_no_registration(cluster, ca
     caller.register("orders", "1")
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("path", "field", "body"),
     [

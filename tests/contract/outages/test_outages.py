@@ -149,7 +149,6 @@ def test_a_drain_after_an_expiry_is_listed_with_its_author_and_is_not_red_once_i
     assert ("ann" in by, details) == (True, f"{HOSTILE} drain")
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("steps", [[expire], [crash], [drain], [drain, stop], [drain, expire]])
 @pytest.mark.parametrize("age_ms", [0, 20 * 24 * HOUR_MS])
 def test_the_row_of_a_retired_service_dismisses_it(console, steps, age_ms):

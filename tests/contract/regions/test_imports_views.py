@@ -152,7 +152,6 @@ def test_eureka_merges_the_named_regions_under_the_plain_name(make):
     assert linked.api.get("/eureka/apps?regions=eu", x_artemis_max_stale_ms="499").status_code == 503
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("query", ["", "?regions=eu", "?regions=ap", "?regions=ap,eu"])
 def test_eureka_deltas_lead_to_the_full_list_through_failover_and_failback(query):
     linked = three_regions()

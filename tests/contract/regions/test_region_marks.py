@@ -75,7 +75,6 @@ def test_held_instances_are_held_in_the_importer_and_the_next_region_is_added(wo
     assert us.node.registry.failover.needed_regions("orders", ["eu", "ap"], 1) == ["eu"]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("where", ["eu", "us"])
 def test_a_mark_survives_a_pull_out(world, where):
     _, us, _ = dying_region(world)
@@ -107,7 +106,6 @@ def consul_statuses(region, query):
     return [sorted({check["Status"] for check in row["Checks"]} - {"passing"}) for row in rows]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["ttl", "catalog", "node"])
 def test_a_warning_is_a_warning_in_every_region(world, kind):
     eu, us = world.region("eu", consul=True), world.region("us", consul=True)

@@ -189,7 +189,6 @@ def test_read_limits_apply_to_the_viewer_and_to_the_reader(site, clock):
         assert "billing" not in text
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name_length", [10, 5_000])
 def test_a_full_table_keeps_its_bound_and_its_readers_and_says_so(site, clock, monkeypatch, name_length):
     monkeypatch.setattr(readers, "BYTES_MAX", 200_000)

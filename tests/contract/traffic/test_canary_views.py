@@ -119,7 +119,6 @@ def shares(weights):
     return pytest.approx({ip: weight / sum(weights.values()) for ip, weight in weights.items()}, abs=0.002)
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("view", [traefik, envoy, consul, traefik_tags, haproxy])
 def test_a_view_with_weights_follows_the_share(view):
     linked = orders()
@@ -142,7 +141,6 @@ def omissions(linked, query=""):
     return [each["text"] for each in reasons if each["code"] == "omitted"]
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("address", "views", "explanation"),
     [
@@ -188,7 +186,6 @@ def test_a_share_of_0_holds_although_a_view_omits_all_other_instances():
     assert envoy(linked) == {}
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("view", [a_records, java, java_list, eureka])
 def test_a_view_without_weights_hides_a_share_of_0_while_another_group_serves(view):
     linked = orders()

@@ -107,7 +107,6 @@ def test_the_last_release_costs_no_more_than_the_twentieth(shift, count):
     assert service.linked_groups() == set(map(group, range(count - KEPT_MAX - 1, count + 1)))
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("shift", [Service.canary, Service.staged])
 @pytest.mark.parametrize("group_id", [True, False])
 def test_a_rollback_works_after_many_releases(group_id, shift):
@@ -169,7 +168,6 @@ def test_a_group_of_weight_0_still_gets_the_requests_when_no_other_has_an_instan
     assert service.serving() == {group(1)}
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("log_format", [11, None])
 @pytest.mark.parametrize("first", ["canary", "apply", "rollback"])
 @pytest.mark.parametrize("count", [40, pytest.param(120, marks=pytest.mark.repetition)])

@@ -165,7 +165,6 @@ def assert_counts(site, count, drained="first"):
         ([*(at(f"worker-{number}") for number in range(600)), at("z", 81)], 2),
     ],
 )
-@pytest.mark.sample(4)
 def test_instances_count_once_per_address_and_only_with_a_weight(site, others, count):
     site.post("registry/register", instances=[at("first", ip="10.0.1.1"), *others])
     assert_counts(site, count)

@@ -33,7 +33,6 @@ def cluster_of(*instances: dict[str, Any]) -> tuple[LoopbackCluster, Api]:
     return cluster, api
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("target", "summary", "left"),
     [
@@ -101,7 +100,6 @@ def test_an_operation_ends_at_its_time(limit: dict[str, int]) -> None:
 MACHINE = {"machine": {"ip": "10.0.0.1"}}
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("body", "message"),
     [
@@ -282,7 +280,6 @@ def reasons(api: Api, query: str) -> list[str]:
     return [each["code"] for each in done(api.get(f"/api/why?{query}").json())["reasons"]]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("query", "code", "text"),
     [
@@ -376,7 +373,6 @@ def test_the_list_of_services_counts_what_clients_find() -> None:
     assert done(api.get("/api/services?trouble=true").json()) == {"services": [orders]}
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("query", "found"),
     [

@@ -76,7 +76,6 @@ def test_prometheus_gets_the_members_of_the_cluster() -> None:
     assert second["targets"] == ["n2.test:8080"]
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("query", "ports"),
     [

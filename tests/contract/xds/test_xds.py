@@ -163,7 +163,6 @@ async def test_a_name_with_a_port_is_a_service_of_its_own_and_is_reported_if_it_
     assert "'orders:50051', which has no instances; xds:/// targets take no port" in finding.message
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(3))
 async def test_an_endpoint_stays_in_its_locality_and_has_the_weight_that_envoy_gets(site, seed):
     rng = random.Random(seed)
@@ -327,7 +326,6 @@ async def test_only_a_current_node_replaces_a_newer_version(unstarted, is_curren
         assert await stream.status() == ("UNAVAILABLE", message)
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("alternative", ["ready", "unknown", "none"])
 async def test_an_outdated_node_closes_its_port_only_if_another_member_is_ready(unstarted, monkeypatch, alternative):
     site, probes, stopped, stop = unstarted, [], [], server._stop
@@ -591,7 +589,6 @@ def test_a_key_that_grpcio_cannot_use_is_logged(new_key, is_supported, caplog):
     assert ("every xDS handshake will fail" not in caplog.text) == is_supported
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("address", ["8502", "xds.example", "http://xds.example:8502", " "])
 def test_the_bootstrap_command_refuses_what_is_no_target(address, capsys):
     assert tools.main(["xds-bootstrap", "--address", address]) == 2

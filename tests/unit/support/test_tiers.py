@@ -57,7 +57,7 @@ def test_the_contract_tests_are_sampled_by_default(run_pytest, tmp_path):
         path.parent.mkdir(parents=True)
         path.write_text("import pytest\n@pytest.mark.parametrize('number', range(6))\ndef test(number): pass\n")
     output = run_pytest("--collect-only", "-q", "-m", "slow", "tests")
-    assert re.findall(r"test_(\w+)\.py::test\[(\d)\]", output) == [("keys", number) for number in "1245"]
+    assert re.findall(r"test_(\w+)\.py::test\[(\d)\]", output) == [("keys", number) for number in "12345"]
 
 
 def test_bare_pytest_runs_the_quick_tier_in_parallel_and_imports_no_slow_file(run_pytest, tmp_path):

@@ -30,7 +30,6 @@ def error_of(response):
     return found["message"] if "message" in found else found["response_status"]["error_message"]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("mode", ["off", "warn", "enforce"])
 def test_the_export_needs_an_export_token_in_every_mode_and_has_only_its_services(world, mode):
     eu = world.region("eu", access=AccessSettings(mode=mode, anonymous_read=("127.0.0.1",)))
@@ -88,7 +87,6 @@ def test_whole_exports_are_frozen_sliced_and_limited(world):
     assert sum(map(len, whole("us").chunks())) == 1_101
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("body", "status", "text"),
     [
@@ -122,7 +120,6 @@ def test_a_cluster_without_a_usable_region_name_cannot_be_linked(world, name, te
     assert text in error_of(us.send("POST", "/api/regions/import", world.invitation(eu, world.region("us"))))
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("changed", "status", "text"),
     [
@@ -222,7 +219,6 @@ def test_a_dry_run_tells_the_effect_of_a_policy_and_changes_nothing(world):
     assert us.get("/api/failover?service=Orders").json()["services"][0]["policy"] == "*"
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("dry_run", [False, True])
 def test_a_policy_is_refused(world, dry_run):
     eu, us = world.region("eu"), world.region("us")

@@ -30,7 +30,6 @@ def explained(lab):
     return [each["text"] for each in reasons if each["code"] == "registration-warning"]
 
 
-@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("name", "likely"),
     [
@@ -86,7 +85,6 @@ def test_a_field_in_the_wrong_place_or_a_failed_registration_gets_the_hint(body,
     assert warnings(Lab().api.post(REGISTER, body))[0].endswith(f"Did you mean {likely!r}?")
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("fields", "part"),
     [
@@ -112,7 +110,6 @@ def test_an_unusable_value_is_stored_with_a_warning(fields, part) -> None:
     assert (text.endswith(part), len(explained(lab))) == (True, 1)
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "fields",
     [{"status": "UP"}, {"status": "Down"}, {"ip": "::1"}, {"zone_id": "Zürich 1"}, {"port": "80"}, {"note": None}],
@@ -149,7 +146,6 @@ def test_the_headers_stay_short_and_are_only_text(text) -> None:
     assert sum(len(name) + len(value) + 4 for name, value in response.headers.raw) < 4_096
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("fields", "likely"),
     [

@@ -49,7 +49,6 @@ def test_every_write_route_has_a_sample():
     assert not missing, "add a request to tests/support/sample_writes.py"
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("write", WRITES, ids=str)
 def test_a_write_is_one_command_and_reports_what_became_of_it(write):
     site = site_of()
@@ -62,7 +61,6 @@ def test_a_write_is_one_command_and_reports_what_became_of_it(write):
         assert (fault, run.reported, changed_parts(run, expected)) == (fault, reported, [])
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("write", WRITES, ids=str)
 def test_a_retry_after_a_lost_response_succeeds_and_changes_nothing_more(write):
     site = site_of()
@@ -73,7 +71,6 @@ def test_a_retry_after_a_lost_response_succeeds_and_changes_nothing_more(write):
     assert (retry.reported, changed_parts(retry, first.state)) == ("applied", changed), retry.response.text
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("write", WRITES, ids=str)
 def test_a_node_that_lags_writes_the_same(write):
     site = site_of()

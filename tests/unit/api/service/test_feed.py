@@ -510,7 +510,6 @@ class SinkReader:
             self.revisions += [each.revision for each in batch.changes]
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(20))
 def test_every_change_wakes_exactly_its_readers_however_changes_and_subscriptions_interleave(seed) -> None:
     async def story(scene: Scene) -> None:

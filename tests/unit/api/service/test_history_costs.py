@@ -76,7 +76,6 @@ async def test_the_chart_of_a_paused_history_ends_with_the_true_level_and_a_gap(
     assert (chart.gaps, chart.serving[-7:]) == ([], [1, *[0] * 6])
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("statement", "cause"),
     [("BEGIN", "keeps a transaction open in history.sqlite"), ("BEGIN IMMEDIATE", "has locked history.sqlite")],

@@ -98,7 +98,6 @@ def test_unregistering_an_instance_that_died_earlier_dismisses_nothing():
     assert lost(replica) == ["orders"]
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("jobs", [60, 200])
 def test_jobs_before_and_after_do_not_displace_an_established_service(monkeypatch, kind, jobs):

@@ -130,7 +130,6 @@ def test_the_delay_is_a_small_part_of_the_idle_time_and_of_the_timeout(heartbeat
         assert delay <= max(min(idle_s / 10, timeout_ms / 4_000, DELAY_S_MAX), 0.01) + 2 * COMMIT_S
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("clients", [8, 32, 64])
 def test_clients_that_send_back_to_back_share_one_command(clients):
     async def client(key, number):

@@ -29,7 +29,6 @@ def is_rotating(exporter):
     return exporter.get("/api/regions").json()["exports"][0]["rotating"]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("pause_s", [0, 0.05, 30])
 def test_a_rotation_changes_only_the_secret_and_leaves_no_gap(world, pause_s):
     eu, us = world.region("eu", "n1", "n2"), world.region("us", "n1", "n2")
@@ -65,7 +64,6 @@ def test_rotating_again_replaces_only_the_secret_that_was_not_used(world):
     assert us.node.registry.imports.by_name["eu"].link.secret == old
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("path", "body", "still_work"),
     [

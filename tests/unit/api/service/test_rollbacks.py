@@ -408,7 +408,6 @@ def test_three_releases_in_every_order_follow_the_model(first) -> None:
         check_releases([first, *later], 10, chance.choices(STOPS, k=3))
 
 
-@pytest.mark.sample(1)
 @pytest.mark.ci_sample(3)
 @pytest.mark.parametrize("seed", range(6))
 def test_three_releases_with_repeated_and_omitted_steps_follow_the_model(seed) -> None:

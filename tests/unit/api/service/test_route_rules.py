@@ -46,7 +46,6 @@ def served_shares(lab):
     return pytest.approx(shares, abs=0.05)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("stable", "new"), [("a", "a"), ("aabc", "a"), ("abc", "cd"), ("a" * 97 + "b", "abb")])
 @pytest.mark.parametrize("wanted", [{"canary": canary(10)}, {"groups": groups(stable=9, next=1)}])
 def test_a_share_holds_for_the_service_however_its_groups_are_spread_over_zones(stable, new, wanted) -> None:
@@ -146,7 +145,6 @@ def test_staged_weights_change_nothing_until_their_release() -> None:
     assert lab.change("rules/rollback", **RULE)["summary"] == "stable 75% -> 100%, next 25% -> 0%"
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("percent", [10, 100])
 def test_a_rollback_hides_the_canary_until_it_gets_a_weight_again(percent) -> None:
     lab = lab_of(stable="ab", next="ab")
@@ -212,7 +210,6 @@ def test_pulling_out_the_last_instance_of_a_weighted_group_says_where_its_share_
     assert shown == {"stable": (0.9, 0), "next": (0.1, 1)}
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("path", "body", "message"),
     [

@@ -39,7 +39,6 @@ def assert_loses_the_last(effect):
     assert (effect["services"][0]["available_before"], effect["services"][0]["available"]) == (1, 0)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("fields", UNAVAILABLE.values())
 def test_an_unavailable_instance_does_not_stand_in_for_the_last_available_one(fields) -> None:
     lab = vault(**fields)
@@ -47,7 +46,6 @@ def test_an_unavailable_instance_does_not_stand_in_for_the_last_available_one(fi
     assert lab.served("vault") == []
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("target", COVERING_V2.values())
 def test_each_kind_of_target_warns_only_when_it_takes_the_last_instance(target) -> None:
     lab = vault()
@@ -80,7 +78,6 @@ def test_instances_that_a_discovery_filter_hides_are_not_available() -> None:
     assert_loses_the_last(lab.change("pull-out", **V1))
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", list(COVERING_V2)[1:])
 def test_a_bring_back_names_the_pull_out_that_keeps_an_instance_out(name) -> None:
     lab = vault()
@@ -98,7 +95,6 @@ def test_a_bring_back_names_the_pull_out_that_keeps_an_instance_out(name) -> Non
     )
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("why", UNAVAILABLE)
 def test_a_bring_back_says_why_an_instance_is_still_unavailable(why) -> None:
     lab = vault(**UNAVAILABLE[why])
@@ -117,7 +113,6 @@ def test_a_repeated_change_says_that_it_changed_nothing_but_a_retry_reports_the_
         assert (effect["summary"], effect["warnings"][0]["code"]) == ("0 of 2 instances of vault", code)
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("url", "typed"),
     [
@@ -139,7 +134,6 @@ def test_a_machine_is_found_by_the_host_of_a_url(url, typed) -> None:
     assert [each["code"] for each in lab.get(f"why?ip={typed}")["reasons"]] == ["unregistered"]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("target", "hint"),
     [

@@ -34,7 +34,6 @@ async def http(world, method, path, **options):
         return await client.request(method, path, headers={"accept": "application/json"}, **options)
 
 
-@pytest.mark.sample(1)
 @bridged(*BOTH)
 async def test_everyone_finds_everyone_and_copies_follow_their_originals(world):
     await pair(world)
@@ -106,7 +105,6 @@ async def test_originals_on_both_sides_are_left_alone_until_one_leaves(world):
     await world.agree({"web/new": 3, "web/old": 4})
 
 
-@pytest.mark.sample(1)
 @bridged(*BOTH)
 async def test_a_removal_spares_an_application_that_the_listing_does_not_show_yet(world):
     bridge = await pair(world)
@@ -161,7 +159,6 @@ async def test_two_bridges_do_not_keep_each_others_copies_alive(world):
     await world.agree({})
 
 
-@pytest.mark.sample(1)
 @bridged(*BOTH)
 async def test_what_is_down_drained_or_without_a_share_gets_no_traffic_on_the_other_side(world):
     bridge = await pair(world)
@@ -192,7 +189,6 @@ async def test_what_is_down_drained_or_without_a_share_gets_no_traffic_on_the_ot
     await until_async(lambda: any("drain it there" in line for line in bridge.status.describe()))
 
 
-@pytest.mark.sample(1)
 @bridged(*BOTH)
 async def test_an_instance_that_leaves_while_hidden_can_move_back(world):
     await pair(world)
@@ -247,7 +243,6 @@ async def test_a_blind_bridge_only_renews(world):
     assert await world.listed() == {"web/old": 1}
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("restarts", [False, True])
 @bridged(*BOTH)
 async def test_an_empty_or_restarted_registry_is_not_believed_until_it_has_settled(world, restarts):
@@ -297,7 +292,6 @@ async def test_an_instance_that_one_node_of_eureka_knows_stays(world):
     assert not (await world.bridge(transport=transport, urls=("http://old", "http://peer")).check()).can_switch_off
 
 
-@pytest.mark.sample(1)
 @bridged(*BOTH)
 async def test_an_empty_artemis_keeps_its_copies_at_the_old_registry(world):
     await pair(world)
@@ -323,7 +317,6 @@ async def test_copies_at_the_old_registry_are_renewed_while_artemis_is_down(worl
         await world.stop()
 
 
-@pytest.mark.sample(1)
 @bridged(*BOTH)
 async def test_a_restart_or_takeover_changes_nothing_and_a_dead_bridge_leaves_nothing(world):
     first = await pair(world)
@@ -423,7 +416,6 @@ async def test_retry_after_is_honoured(world):
     assert times[1] - times[0] >= 0.99
 
 
-@pytest.mark.sample(1)
 @bridged(*BOTH)
 async def test_check_dry_run_and_clean(world):
     world.old.start("web", "old", 1)

@@ -116,7 +116,6 @@ async def test_after_a_restore_deletions_arrive_and_lost_keys_outlive_a_takeover
     assert await has_keys_now(world, "a", "a1", "b")
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_last_write", [False, True], ids=["then a write", "as the last write"])
 @bridged(*ONE_VERSION)
 async def test_the_deletion_of_other_keys_after_a_restore_takes_no_lost_key_with_it(world, is_last_write):
@@ -218,7 +217,6 @@ async def test_a_copy_that_was_written_with_its_own_value_survives_the_tidying_o
     assert await has_keys_now(world, "native", "set", "cas", "txn")
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("adopt", [False, True])
 @bridged(MockConsul)
 async def test_a_copy_that_was_applied_survives_the_tidying_of_consul(world, adopt):
@@ -267,7 +265,6 @@ async def test_check_fails_until_every_key_is_copied_or_left_behind(world):
 # Permissions
 
 
-@pytest.mark.sample(1)
 @bridged(*ALL_VERSIONS)
 async def test_check_fails_while_anything_may_be_hidden(world):
     async def check(*hidden):
@@ -295,7 +292,6 @@ async def test_check_fails_while_anything_may_be_hidden(world):
     assert "session_prefix" in await check(("session", None))
 
 
-@pytest.mark.sample(1)
 @bridged(*ALL_VERSIONS)
 async def test_without_a_token_no_command_says_that_it_is_done(world):
     await world.start("web", "new", 2)
@@ -313,7 +309,6 @@ async def test_without_a_token_no_command_says_that_it_is_done(world):
     assert await world.bridge().clean() == (0, 1)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("hidden", [("service", None), ("node", None), ("service", "web"), ("node", "a")], ids=str)
 @bridged(*ALL_VERSIONS)
 async def test_a_bridge_that_loses_permissions_removes_nothing_and_recovers(world, hidden):
@@ -347,7 +342,6 @@ async def is_listed(world, expected):
     return await world.listed() == expected
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("hidden", [("service", "web"), ("node", "a")], ids=str)
 @bridged(*ONE_VERSION)
 async def test_the_cached_permissions_of_a_client_agent_are_no_proof(world, hidden):
@@ -365,7 +359,6 @@ async def test_the_cached_permissions_of_a_client_agent_are_no_proof(world, hidd
     assert await world.listed() == {"web/a": 1}
 
 
-@pytest.mark.sample(1)
 @bridged(*ALL_VERSIONS)
 async def test_hidden_keys_stay_and_the_others_follow(world):
     bridge = await copied_keys(world, "a", "b", "c")

@@ -34,7 +34,6 @@ async def test_a_drain_and_a_removal_reach_peers_that_are_cut_apart(world):
     await until_async(lambda: (world.old.instances, peer.instances) == ({}, {}))
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("drops_metadata", [False, True])
 @bridged(MockEureka)
 async def test_each_version_of_a_copy_wins_over_the_former_even_after_a_takeover(world, drops_metadata):

@@ -50,7 +50,6 @@ MALFORMED = [
 ]
 
 
-@pytest.mark.sample(1)
 @bridged(MockEureka, MockJava)
 async def test_a_bad_listing_changes_nothing(world):
     responses = [httpx.Response(200, content=each) for each in MALFORMED]
@@ -196,7 +195,6 @@ def test_a_password_file_that_cannot_be_decoded_is_named(command, tmp_path):
     assert (code, f"{path}: line 1 is not valid UTF-8" in output) == (2, True), output
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

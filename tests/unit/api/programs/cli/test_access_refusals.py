@@ -144,7 +144,6 @@ def test_a_lone_star_is_all_keys_and_services_have_their_own_way(site):
 # Names in use
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("log_format", [PREVIOUS_FORMAT, LOG_FORMAT])
 @pytest.mark.parametrize(("line", "name"), CREATIONS.items())
 def test_only_force_or_a_retry_replaces_a_secret(site, line, name, log_format):

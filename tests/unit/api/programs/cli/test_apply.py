@@ -132,7 +132,6 @@ def roll_back_next(site, name="canary", **weights):
     site.post("rules/rollback", service_id="db", rule=name, group_id="next", **ANN)
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["canary", "colors"])
 @pytest.mark.parametrize("percent", [10, 100])
 def test_an_apply_gives_a_rolled_back_group_no_share_in_a_new_zone(site, name, percent):
@@ -208,7 +207,6 @@ def test_an_apply_keeps_a_canary_that_an_operator_has_resumed_in_one_zone(site):
     assert (sorted(site.lookup("db")), site.shares("db")) == (["db-1", "db-3"], {"stable": 90, "next": 10})
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["canary", "colors"])
 def test_a_rule_matches_while_its_groups_grow_and_shrink(site, name):
     def member(number, group, zone):
@@ -593,7 +591,6 @@ def fill(site):
     site.post("keys/put", key="owned", value="", session=site.post("sessions/create", name="app")["session"]["id"])
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("format_name", ["toml", "yaml", "json"])
 def test_an_export_matches_its_cluster_and_reproduces_it(new_site, monkeypatch, format_name):
     def seen(site):
@@ -685,7 +682,6 @@ def test_an_apply_warns_of_values_that_clients_cannot_use(site, fields, text):
 LINES = [f"setting_{number} = {number}" for number in range(1, 301)]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("old", "new", "expected"),
     [

@@ -251,7 +251,6 @@ def test_a_prune_revokes_a_rotated_token_and_spares_the_one_in_use(site):
     assert not site.node.registry.issuers.by_name
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("mode", ["off", "enforce"])
 def test_only_an_admin_sees_or_changes_them(site, monkeypatch, mode):
     monkeypatch.setattr(applying, "SETTINGS", replace(applying.SETTINGS, access=AccessSettings(mode=mode)))

@@ -43,7 +43,6 @@ def generated(site):
     return {each["reference"]: each["value"] for page in pages for each in page["hidden"]}
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("names", ["original", "generated", "both", "none"])
 def test_an_export_reproduces_the_values(site, other, names):
     variables = {

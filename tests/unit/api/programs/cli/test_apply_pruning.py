@@ -67,7 +67,6 @@ def test_a_file_of_a_config_map_counts_before_it_has_its_link(site):
     site.assert_matches("-f team --prune")
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("target", ["a.json", "new.json", "sub/new.json"])
 @pytest.mark.parametrize("vanishes", [False, True])
 def test_an_object_that_moves_while_the_files_are_read_is_not_pruned(site, monkeypatch, target, vanishes):
@@ -136,7 +135,6 @@ def mishap(request, site):
     return f"apply {paths} --set team --prune", warning, deletions
 
 
-@pytest.mark.sample(2)
 def test_a_doubtful_prune_requires_yes(site, monkeypatch, mishap):
     command, doubt, deletions = mishap
     site.run(f"{command} --dry-run --json", code=1)

@@ -53,7 +53,6 @@ def stored_urls(site):
     return [each.url for each in stored_checks(site)]
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("after", ["B", "A", "CB", "CAB"])
 def test_a_url_stays_with_its_variable(site, apply_with_variables, after):
     write_checks(*map(check, "ABC"))
@@ -103,7 +102,6 @@ def unrecorded(monkeypatch):
         yield patch
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_recorded", [False, True])
 def test_a_url_that_stays_keeps_its_password(site, apply_with_variables, unrecorded, is_recorded):
     if is_recorded:
@@ -133,7 +131,6 @@ def test_a_second_export_matches_after_its_checks_were_reordered(site, apply_wit
     assert "no changes" in site.run("apply -f out --force")
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("distinction", [{}, {"name": "b"}, {"failures": 5}])
 def test_without_its_variables_a_check_is_recognized_or_refused(site, apply_with_variables, unrecorded, distinction):
     write_checks(check("A"), check("B", **distinction))
@@ -157,7 +154,6 @@ def write_secrets():
     write(TEAM, set="team", instances=[instance(checks=[check("A")])], keys=[{"key": "k", "value": {"env": "B"}}])
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("state", ["empty", "not set"])
 @pytest.mark.parametrize(("name", "field"), [("A", "checks[0].url"), ("B", "keys[0].value")])
 def test_a_variable_without_a_value_keeps_the_secret_only_on_purpose(site, monkeypatch, state, name, field):

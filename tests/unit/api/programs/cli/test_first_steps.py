@@ -280,7 +280,6 @@ def test_the_bridge_and_the_sync_ignore_a_blank_token(monkeypatch):
     asyncio.run(client.close())
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("form", FROM_FILES)
 def test_a_node_takes_such_a_token_from_other_clients(form):
     site = Site()

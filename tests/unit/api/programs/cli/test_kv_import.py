@@ -95,7 +95,6 @@ def test_a_namespace_is_dropped_only_on_purpose(site):
     assert (site.stdout, list(site.keys())) == ("imported 2 keys\n", ["a", "b"])
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("no_value", [{"value": None}, {"Value": None}, {}])
 def test_a_null_is_refused_unless_its_key_is_empty_or_new(site, no_value):
     full = rows_of("a", 600) + rows_of("z", 600)  # more than a page
@@ -131,7 +130,6 @@ def set_quota(site, **quota):
     site.commit(SetCoordinationQuota(CoordinationQuota(**quota)))
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("quota", "team", "limit"),
     [

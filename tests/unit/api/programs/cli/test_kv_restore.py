@@ -113,7 +113,6 @@ def test_single_writes_are_reverted_by_one_restore_which_can_be_undone(site):
     assert site.keys() == wrong
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("repair", ["restore k --to {good}", "undo {first}"])
 def test_the_good_value_outlasts_a_job_that_repeats_a_wrong_one(site, repair):
     good = put(site, "k", "k/same")

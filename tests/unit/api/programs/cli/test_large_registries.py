@@ -325,7 +325,6 @@ def test_an_import_waits_for_a_slow_listing(site, monkeypatch):
 OTHERS = [f"data/{number:04}" for number in range(5_000)]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "names",
     [
@@ -343,7 +342,6 @@ def test_a_small_import_lists_few_other_keys_wherever_they_are(site, monkeypatch
     assert sum(sizes) <= 100
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("names", "pages"), [(OTHERS[::10], 5), (OTHERS[::50], 5), (OTHERS[:300] + OTHERS[-300:], 2)])
 def test_a_large_import_needs_no_more_requests_than_one_listing(site, monkeypatch, names, pages):
     store_keys(site, OTHERS)
@@ -351,7 +349,6 @@ def test_a_large_import_needs_no_more_requests_than_one_listing(site, monkeypatc
     assert (len(sizes), f"{len(names)} keys with content would be emptied" in printed) == (pages, True)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.ci_sample(2)
 @pytest.mark.parametrize("seed", range(5))
 def test_an_import_finds_every_key_that_it_overwrites(site, monkeypatch, seed):
@@ -368,7 +365,6 @@ def test_an_import_finds_every_key_that_it_overwrites(site, monkeypatch, seed):
 # Progress
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("is_terminal", "flag"), [(True, ""), (True, "--quiet"), (False, "")])
 @pytest.mark.parametrize("command", ["kv import keys.json", "kv export", "apply -f team"])
 def test_long_commands_show_a_bar_only_in_a_terminal(site, monkeypatch, command, is_terminal, flag):

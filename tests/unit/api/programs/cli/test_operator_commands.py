@@ -79,7 +79,6 @@ def test_the_command_and_the_python_client_show_the_same_effect(artemis, client)
     assert done.err == "warning: Instance 'v1' of 'vault' is still out: machine '10.30.0.7' is pulled out.\n"
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(("typed", "flag", "code"), [("vault", "", 0), ("y", "", 1), ("", "", 1), ("", "--yes", 0)])
 def test_a_person_must_type_the_name_to_remove_the_last_instance(artemis, monkeypatch, typed, flag, code) -> None:
     monkeypatch.setattr(changes, "is_interactive", lambda: True)
@@ -94,7 +93,6 @@ def test_unregistering_the_last_available_instance_warns(artemis) -> None:
     assert artemis("unregister vault v1").err == "warning: This leaves vault without an available instance.\n"
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("target", "instance"),
     [("--ip 2001:DB8:0::7", "v2"), ("--ip Web-1.test", "w1"), ("vault --group blue", "v1"), ("--zone west", "v2")],
@@ -160,7 +158,6 @@ def test_callers_get_the_shares_that_the_rule_commands_report(artemis, client) -
     assert artemis("history shop").column("EVENT")[:3] == ["rule-deleted", "rule-rolled-back", "rule-changed"]
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("line", "column", "found"),
     [
@@ -248,7 +245,6 @@ def test_a_repeated_option_keeps_its_last_value_with_a_warning(artemis) -> None:
     assert "http://10.0.0.2:443/" in done.out
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("line", "error"),
     [
@@ -307,7 +303,6 @@ SPELLINGS = [
 """Each list has the ways to write one address."""
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("same", SPELLINGS, ids=lambda same: same[0])
 def test_a_default_id_is_replaced_exactly_at_the_same_address(artemis, same) -> None:
     assert artemis(f"register db {same[0]}").code == 0
@@ -396,7 +391,6 @@ def test_traffic_adds_up_the_shares_of_a_canary_in_several_zones(artemis, client
     assert "next is also pulled out" in artemis("canary rollback shop next --reason x").err
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("slow", "successor"), [("n2", "n3"), ("n3", "n2"), ("n1", "n2")])
 def test_leader_move_avoids_a_member_with_a_finding(slow, successor):
     members = [

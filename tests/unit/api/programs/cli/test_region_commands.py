@@ -130,7 +130,6 @@ def test_an_error_begins_with_its_cause(artemis):
     assert artemis(f"pull-out vault db-9 --strict {DRY_RUN}", code=2).startswith("artemis: error: No registered")
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("prefix", [" orders", "ault", "stock@eu"])
 def test_an_export_warns_of_a_prefix_that_matches_nothing(artemis, prefix):
     printed = artemis(f"region export ap --service VAU* --service '{prefix}*'")

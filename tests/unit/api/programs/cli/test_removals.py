@@ -139,7 +139,6 @@ def random_instance(rng):
     return fields
 
 
-@pytest.mark.sample(1)
 @pytest.mark.ci_sample(4)
 @pytest.mark.parametrize("seed", range(80))
 def test_the_definition_restores_a_generated_instance(site, seed):
@@ -201,7 +200,6 @@ def full(site):
     return site
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("line", [*DELETIONS, *REPLACEMENTS])
 def test_the_definition_restores_an_object_of_each_kind(full, line):
     before = exported(full)
@@ -257,7 +255,6 @@ def test_nothing_is_said_if_nothing_durable_is_lost(site):
         assert_silent(site, line, 1)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.ci_sample(3)
 @pytest.mark.parametrize("seed", range(20))
 def test_no_secret_of_a_generated_instance_reaches_a_log(site, seed):
@@ -439,7 +436,6 @@ def routes(site):
     return shares, sorted((each["group_id"], each.get("zone_id", "")) for each in found["out"])
 
 
-@pytest.mark.sample(1)
 @pytest.mark.ci_sample(4)
 @pytest.mark.parametrize("seed", range(40))
 def test_the_definition_restores_a_generated_rule(site, seed):
@@ -470,7 +466,6 @@ def port():
         yield server.getsockname()[1]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("name", "is_replaced"), [("db-1", True), ("db-2", False)])
 def test_run_starts_its_program_and_then_announces_what_it_replaces(site, port, name, is_replaced):
     def before_request(request):

@@ -55,7 +55,6 @@ def token_in(tmp_path, content):
         return api_client.token()
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("save", SAVED.values(), ids=SAVED)
 def test_invisible_differences_change_nothing(save, run, tmp_path) -> None:
     assert token_in(tmp_path, save("artemis_abc\n")) == "artemis_abc"
@@ -67,7 +66,6 @@ def test_invisible_differences_change_nothing(save, run, tmp_path) -> None:
         assert (clean[0], run(line, {name: save(text)})) == (0, clean)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("save", [save for save in SAVED.values() if b"\0" not in save("a")])
 def test_invisible_differences_in_a_utf8_request_change_nothing(save) -> None:
     response = Lab().api.send("POST", "/api/registry/register", content=save(json.dumps({"instances": [member("a")]})))

@@ -122,7 +122,6 @@ def test_only_the_request_that_ends_a_command_is_denied(site, run, monkeypatch, 
     assert not needless
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("name", "has_hint"), [("keys", True), ("admin", True), ("part-of-a-folder", False)])
 def test_an_import_advises_a_restore_if_its_token_may_run_it(site, run, monkeypatch, name, has_hint):
     monkeypatch.setenv("ARTEMIS_TOKEN", site.post("tokens/create", id=name, **TOKENS[name])["token"])
@@ -138,14 +137,12 @@ def test_an_import_with_a_forbidden_key_writes_none(site, run, monkeypatch):
     assert (run("kv import keys.json")[0], list(site.keys())) == (4, ["k/000"])
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["registrar", "operator", "prefix-operator", "admin"])
 def test_a_token_that_may_read_a_service_still_gets_its_notice(site, run, monkeypatch, name):
     monkeypatch.setenv("ARTEMIS_TOKEN", site.post("tokens/create", id=name, **TOKENS[name])["token"])
     assert "To restore it" in run("unregister DB db-1")[1]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("right", "discovers"), [("none", False), ("read", True)])
 @pytest.mark.parametrize("line", ["kv export k/", "lock job -- true"])
 def test_the_other_members_are_discovered_if_the_token_may_list_them(site, run, monkeypatch, line, right, discovers):

@@ -108,7 +108,6 @@ TAKEOVERS = {
 }
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("how", TAKEOVERS)
 async def test_a_service_that_somebody_has_taken_over_is_never_changed_or_deleted(how):
     async with new_world() as world:
@@ -154,7 +153,6 @@ async def test_a_service_that_has_moved_into_the_cluster_can_be_imported():
         await until_async(lambda: world.instances("billing"), equals={(A, 8080): None, (B, 8080): "up"})
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("fault", ["hangs", "times out", 403, 422, 500, 504])
 async def test_the_failure_of_some_objects_delays_no_other(fault, monkeypatch):
     monkeypatch.setattr(exporter, "FIRST_PASS_STALL_S", 0.1)
@@ -182,7 +180,6 @@ async def test_the_failure_of_some_objects_delays_no_other(fault, monkeypatch):
         assert replica.status.is_ready
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("second", ["web-b", "admin-a"], ids=["one Service", "two Services"])
 async def test_two_ports_of_one_name_are_both_imported_and_keep_their_ids(second):
     async with new_world() as world:

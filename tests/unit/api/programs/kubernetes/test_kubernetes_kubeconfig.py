@@ -79,7 +79,6 @@ def test_a_plugin_runs_again_when_its_token_has_expired_or_is_refused(year, toke
     }
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("script", "fields", "message"),
     [
