@@ -488,10 +488,10 @@ def test_a_secret_is_replaced_in_steps(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "value", ["9", "0.6", "0x9y0", "true", "0.8.0", importlib.metadata.version("artemis-registry")]
+    "value", ["10", "0.6", "0x10y0", "true", "0.9.0", importlib.metadata.version("artemis-registry")]
 )
 def test_a_hold_that_does_not_name_the_previous_release_is_refused(value):
     with pytest.raises(
-        ConfigError, match=r"must be 0\.9\.0, or empty.* first finalize its upgrade with version 0\.9\.0"
+        ConfigError, match=r"must be 0\.10\.0, or empty.* first finalize its upgrade with version 0\.10\.0"
     ):
         load({"upgrade_hold": value}, {})

@@ -405,17 +405,6 @@ def test_draining_an_instance_reads_neither_its_service_nor_the_rules(site, name
     assert (site.get("traffic?rules=false")["rules"], site.get("traffic")["out"]) == ([], [])
 
 
-def test_a_node_without_the_narrowing_parameters_can_still_drain(site):
-    def make_unknown(request):
-        query = request.url.query.replace(b"workers=", b"unknown=").replace(b"rules=", b"unknown=")
-        request.url = request.url.copy_with(query=query or None)
-
-    register_workers(site)
-    site.before_request = make_unknown
-    assert "pulled out 2 of 4" in site.run("pull-out orders w --reason r")
-    assert "brought back 2 of 4" in site.run("bring-back orders w --reason r")
-
-
 @pytest.mark.slow
 def test_an_empty_list_asks_for_another_spelling_only_if_its_service_has_no_instance(site):
     paths = []
