@@ -81,9 +81,9 @@ def workers_here(extra=0):
 
 
 def pytest_xdist_auto_num_workers(config):
-    # More workers than cores, because tests wait: the slow ones for about half of their time.
     if config.option.tier == "quick":
-        return workers_here(extra=1)
+        return workers_here()
+    # More workers than cores, because the slow tests wait for about half of their time.
     config.stash[_GENERAL_WORKERS] = workers_here(extra=2)
     return workers_here(extra=2 + WAITING_WORKERS)
 

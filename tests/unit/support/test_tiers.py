@@ -62,7 +62,7 @@ def test_the_contract_tests_are_sampled_by_default(run_pytest, tmp_path):
 
 def test_bare_pytest_runs_the_quick_tier_in_parallel_and_imports_no_slow_file(run_pytest, tmp_path):
     (tmp_path / "test_slow.py").write_text("raise RuntimeError\npytestmark = pytest.mark.slow\n")
-    assert re.search(rf"\n{workers_here(extra=1)} workers? \[1 item\]", run_pytest())
+    assert re.search(rf"\n{workers_here()} workers? \[1 item\]", run_pytest())
 
 
 @pytest.mark.parametrize("waiting_files", [0, 3])
