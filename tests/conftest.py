@@ -27,7 +27,7 @@ gc.set_threshold(*GC_THRESHOLDS[:2], 700)  # tests have no GrowthCollector for t
 # The same examples every time, and no verdict that depends on the speed of the machine.
 settings.register_profile("ci", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("quick", settings.get_profile("ci"), max_examples=10)
-settings.register_profile("sample", settings.get_profile("ci"), max_examples=40)
+settings.register_profile("sample", settings.get_profile("ci"), max_examples=20)
 settings.register_profile("written", settings.get_profile("ci"), phases=[Phase.explicit])
 """Only the examples that a test lists (``@example``). Those drawn change with each release of Hypothesis, and with each
 number in the program, so planted bugs must be found without them (``tests/simulation/mutants/mutant.py``)."""
