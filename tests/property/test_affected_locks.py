@@ -56,7 +56,7 @@ def random_command(rng, registry):
     return rng.choices([command for _, command in weighted], [weight for weight, _ in weighted])[0]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.ci_sample(6)
 @pytest.mark.parametrize("seed", range(17, 57))
 def test_the_state_is_that_of_reviewing_all_locks_of_a_changed_service(seed):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -77,6 +78,7 @@ ON_N1 = [register(instance("shop", name, machine_name="n1")) for name in "abc"]
 PASSING = EditNode("n1", checks=(NodeCheck(Check("ttl"), definition=TTL, initial="passing"),))
 
 
+@pytest.mark.slow
 @example(ON_N1, [Transaction((), (PASSING,)), 3_000, 3_000], 16)
 @example(ON_N1, [Transaction((), (DeleteNode("n1"),))], 16)
 @example([*ON_N1, node_of_format_6("n1", "lab", "critical", None)], [], 16)
@@ -170,6 +172,7 @@ DESCRIPTIONS = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(DECLARATIONS | DESCRIPTIONS | STEPS, min_size=1, max_size=3), min_size=4, max_size=12))
 def test_a_declared_node_always_has_its_address_to_itself(transactions):
     replica, restarting = Replica(), Replica()

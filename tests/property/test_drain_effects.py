@@ -92,7 +92,7 @@ def scanned(target, registry):
     ]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.ci_sample(6)
 @pytest.mark.parametrize("seed", range(7, 47))
 def test_effects_and_candidates_are_those_of_a_scan(seed, monkeypatch):

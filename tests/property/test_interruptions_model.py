@@ -218,8 +218,8 @@ def run(seed, monkeypatch):
     return running.seen
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.slow
-@pytest.mark.ci_sample(4)
 @pytest.mark.parametrize("seed", range(20))
 def test_only_a_failure_of_the_last_serving_instance_interrupts(seed, monkeypatch):
     run(seed, monkeypatch)

@@ -96,7 +96,7 @@ def test_what_is_written_after_a_cut_is_all_that_is_read_later() -> None:
         assert state(again)[0] == (*tuple(journal[0 : len(journal) - 1]), (b"after", next_index, 5))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("segment_bytes", [260, 1 << 20])
 @pytest.mark.parametrize("closed", [True, False])
 def test_every_flipped_bit_is_refused_or_cuts_only_what_no_mark_covers(segment_bytes: int, closed: bool) -> None:

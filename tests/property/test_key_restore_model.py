@@ -210,8 +210,8 @@ def run(seed, budget):
     return history
 
 
+@pytest.mark.slow
 @pytest.mark.ci_sample(3)
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(60))
 def test_a_prefix_returns_to_every_revision_whose_versions_are_promised(seed):
     run(seed, AMPLE)

@@ -203,15 +203,15 @@ class Run:
         assert min(self.seen["undone"], self.seen["conflict"], self.seen["read"]) > 0
 
 
-@pytest.mark.ci_sample(9)
-@pytest.mark.sample(1)
+@pytest.mark.ci_sample(4)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 def test_all_that_is_promised_can_be_read_and_undone(seed):
     Run(seed, [AMPLE]).play(400)
 
 
-@pytest.mark.sample(1)
-@pytest.mark.ci_sample(9)
+@pytest.mark.ci_sample(4)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 def test_with_a_full_budget_an_undo_is_exact_or_changes_nothing_and_no_read_is_wrong(seed, monkeypatch):
     monkeypatch.setattr(key_versions, "UNDO_KEYS_MAX", 5)

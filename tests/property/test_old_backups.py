@@ -64,6 +64,7 @@ def act(replica, action, name):
 ACTIONS = ["register", "register briefly", "unregister", "drain", "put", "session", "overload", "check", "wait", "wait"]
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(300))
 @given(
     st.integers(5, PREVIOUS_FORMAT - 1),

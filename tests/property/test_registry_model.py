@@ -168,6 +168,7 @@ def test_the_registry_does_what_the_specification_says(
         assert {key: row.because for key, row in real.tombstones.by_key.items()} == gone
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(100), deadline=None)
 @given(logs(), small_limits, st.integers(0, 13))
 def test_two_replicas_of_one_log_are_byte_equal_also_when_one_was_restored(
@@ -184,6 +185,7 @@ def test_two_replicas_of_one_log_are_byte_equal_also_when_one_was_restored(
     assert steady == restarted
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(100), deadline=None)
 @given(logs(), small_limits)
 def test_reading_a_snapshot_gives_the_state_and_writing_it_the_bytes(log: Log, limits: StateLimits) -> None:
@@ -195,6 +197,7 @@ def test_reading_a_snapshot_gives_the_state_and_writing_it_the_bytes(log: Log, l
     assert frozen_bytes(again) == data
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(100), deadline=None)
 @given(logs(), commands, st.sampled_from(["expired", "request-id-reused", "superseded"]))
 def test_a_refused_command_leaves_the_state_equal(log: Log, command: object, reason: str) -> None:
@@ -242,6 +245,7 @@ def test_a_reader_that_follows_the_changes_has_what_the_services_list(log: Log, 
         assert known == listed(registry)
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(100), deadline=None)
 @given(logs(), small_limits)
 def test_a_bounded_ring_answers_as_the_unbounded_one_or_compacted(log: Log, limits: StateLimits) -> None:

@@ -138,7 +138,7 @@ def test_a_freeze_of_the_services_copies_no_instance() -> None:
     assert bytecodes(registry.frozen_services) < 100
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("write", WRITES)
 def test_a_write_after_a_freeze_copies_its_own_service_only(write: Callable[[Replica], None]) -> None:
     replica = many_services(LARGE)
@@ -147,6 +147,7 @@ def test_a_write_after_a_freeze_copies_its_own_service_only(write: Callable[[Rep
     assert len(frozen) == LARGE
 
 
+@pytest.mark.slow
 def test_the_counters_see_a_loop_and_a_copy() -> None:
     replica = many_services(LARGE)
     loop = bytecodes(lambda: [view.revision for view in replica.registry.services()])
@@ -164,7 +165,7 @@ def changes_by_entry(replica: Replica, begin: Callable[[], object]) -> list[int]
     return [after - before for before, after in pairwise([*revisions, replica.registry.revision])]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["server", "zone", "group"])
 @pytest.mark.parametrize(("services", "each", "weight"), [(1, 4_000, 1), (40, 100, 1), (1, 40, 100)])
 def test_no_entry_takes_out_or_returns_more_than_its_share(kind: str, services: int, each: int, weight: int) -> None:

@@ -423,7 +423,7 @@ def test_a_transaction_pays_for_the_address_that_it_gives_to_its_own_service(fit
     assert (isinstance(outcome, Refused), addresses(replica)) == (not fits, {("n", "a" * 200)} if fits else set())
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_the_counters_follow_primaries_and_the_restore_of_a_backup(seed):
     writer = Writer(seed)
@@ -440,7 +440,7 @@ def test_the_counters_follow_primaries_and_the_restore_of_a_backup(seed):
             assert replica.registry.teams.by_name == teams
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_teams_overlap_exactly_if_some_name_has_two_owners(seed):
     rng, letters = Random(seed), "ab\0\U0010ffff"

@@ -87,6 +87,7 @@ actions = st.one_of(
 errors_ms = st.sampled_from([0, -MONTH_MS, MONTH_MS]) | st.integers(1 - NOW_MS, NOW_MS)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(actions, errors_ms), min_size=4, max_size=25))
 @example([(("write", "a"), 0), (("lose", "a"), 0), (("wait", 1), MONTH_MS), (("wait", 7 * DAY_MS), -MONTH_MS)])
 @example([(("lose", "a"), MONTH_MS), (("lose", "b"), 0), (("lose", "c"), -MONTH_MS), (("wait", HOUR_MS), 0)])

@@ -80,6 +80,7 @@ def test_a_page_of_the_same_origin_works(headers: dict[str, str]) -> None:
         assert ask(method, path, headers, allowed_hosts=("registry.corp.example",)).status_code == 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "host", ["evil.example:8080", "n1.test.evil.example", "10.0.0.1.evil.example", "evil.example."]
 )

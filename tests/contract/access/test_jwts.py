@@ -95,6 +95,7 @@ JSON = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(
     st.dictionaries(st.sampled_from(["alg", "kid", "crit", "b64", "typ"]), JSON, max_size=2),
     st.dictionaries(st.sampled_from(["iss", "aud", "exp", "nbf", "sub", "groups"]), JSON, max_size=2),
@@ -106,6 +107,7 @@ def test_no_value_in_a_jwt_causes_an_internal_error(shared, header, claims):
     assert shared.status(shared.jwt(**claims)) in (200, 401, 403)
 
 
+@pytest.mark.slow
 def test_every_asymmetric_algorithm_works_unless_the_key_names_another(site):
     for algorithm in ("ES256", "ES384", "ES512", "EdDSA", "RS256", "RS512", "PS256"):
         site.add_issuer(jwks={"keys": [jwk("other", use="enc"), jwk("k1", algorithm, alg=algorithm)]})

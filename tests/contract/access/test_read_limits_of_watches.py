@@ -192,6 +192,7 @@ async def test_rust_clients_keep_their_other_services():
         assert (await socket.hear())["service_id"] == "shop"
 
 
+@pytest.mark.slow
 @played
 async def test_an_xds_stream_gets_only_permitted_clusters_and_endpoints():
     async def sizes(stream, count):
@@ -225,6 +226,7 @@ async def test_an_xds_stream_gets_only_permitted_clusters_and_endpoints():
         assert await sizes(endpoints, 1) == {"shop": 3}
 
 
+@pytest.mark.slow
 @played
 async def test_the_python_client_keeps_following_its_other_services(monkeypatch):
     monkeypatch.setattr(service_cache, "DENIED_RETRY_S", 0.3)

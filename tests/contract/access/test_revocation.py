@@ -220,6 +220,7 @@ async def test_every_idle_call_ends_with_its_token(monkeypatch, how):
         assert (await calls.http.get("/ui/live", headers={"cookie": "artemis-token=user"})).status_code == 401
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["deleted", "replaced", "expired"])
 @played
 async def test_no_call_gets_a_later_change_even_before_the_guard_has_ended_it(monkeypatch, how):

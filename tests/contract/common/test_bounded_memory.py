@@ -23,6 +23,7 @@ from tests.support.sockets import played, serving
 MB = 1024 * 1024
 
 
+@pytest.mark.slow
 def test_canary_groups_with_the_same_members_do_not_multiply_a_lookup():
     api, members = Api(LoopbackCluster("n1")["n1"]), [f"i{number}" for number in range(20)]
     instances = [snake_instance("web", member, metadata={"pad": "x" * 60_000}) for member in members]

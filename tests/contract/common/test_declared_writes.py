@@ -78,6 +78,7 @@ def test_every_declared_operation_has_a_route_and_every_write_a_sample(node):
     assert without_sample == {operations.JAVA_HEARTBEAT, operations.CONSUL_UNSUPPORTED_WRITE}
 
 
+@pytest.mark.slow
 def test_the_audit_line_of_every_write_names_its_subject_and_no_secret(node):
     for write in ALL_WRITES:
         response, line = node.send(write)

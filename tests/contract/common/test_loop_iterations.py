@@ -110,6 +110,7 @@ def test_large_instances_do_not_share_a_turn(
     assert many < 2 * one
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("service_of", ["s{}x".format, "big".format], ids=["many-services", "one-service"])
 def test_few_leases_are_written_in_a_turn(service_of: Callable[[int], str], monkeypatch: pytest.MonkeyPatch) -> None:
     path = "/api/management/services.json"

@@ -56,6 +56,7 @@ def test_the_first_page_begins_with_the_worst_and_joins_what_happened_at_once() 
     assert "registered orders 3 instances Full history" in page.text
 
 
+@pytest.mark.slow
 def test_the_sick_instances_of_a_service_are_found_among_many() -> None:
     console = Console()
     for number in range(12):
@@ -155,6 +156,7 @@ def test_a_page_names_no_command_that_is_unsafe_or_does_something_else(page: str
     assert "Command:" not in Console().get(page).text
 
 
+@pytest.mark.slow
 def test_lists_come_in_pages_and_are_searched() -> None:
     console = Console()
     for number in range(101):
@@ -180,6 +182,7 @@ def test_only_a_service_that_never_was_may_be_misspelled() -> None:
     assert "No service named 'orders-3'. Did you mean 'orders-1'?" in unknown
 
 
+@pytest.mark.slow
 def test_a_service_is_found_among_a_thousand_others_that_contain_its_name() -> None:
     console = Console()
     others = [snake_instance(f"all-orders-{number}") for number in range(1_000)]
@@ -188,6 +191,7 @@ def test_a_service_is_found_among_a_thousand_others_that_contain_its_name() -> N
     assert "The only instance is up." in console.get("service", id="orders").text
 
 
+@pytest.mark.slow
 def test_an_order_says_what_it_hits_and_shows_the_state_after_it() -> None:
     console = Console()
     console.register(ip="10.0.0.7")
@@ -236,6 +240,7 @@ def test_weights_are_released() -> None:
     assert "75%" in after.text
 
 
+@pytest.mark.slow
 def test_without_a_quorum_everything_can_be_read_and_nothing_changed() -> None:
     console = Console()
     console.register()

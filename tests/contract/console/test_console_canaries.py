@@ -97,6 +97,7 @@ def test_names_stay_text(console):
         assert not [each for _, each in page.found if "onerror" in each]
 
 
+@pytest.mark.slow
 def test_rolling_back_the_last_available_group_needs_a_typed_confirmation(console):
     console.confirm("canary", preview(console, "10"))
     for name in "ab":
@@ -160,6 +161,7 @@ def test_a_token_must_be_permitted_to_operate_the_service(token, status, text):
     assert bool(shares(console)) == allowed
 
 
+@pytest.mark.slow
 def test_a_canary_is_promoted(console):
     page = console.confirm("canary", preview(console, "10"))
     promotion = console.get(page.link("promote?service=orders&group=next"))
@@ -169,6 +171,7 @@ def test_a_canary_is_promoted(console):
     assert shares(console) == {"stable": "0%", "next": "100%"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("action", "share"), [("canary", "25%"), ("promote", "100%")])
 def test_discarding_staged_weights_takes_force(console, action, share):
     console.confirm("canary", preview(console, "10"))

@@ -313,6 +313,7 @@ def test_a_conflict_changes_nothing_and_keeps_the_draft():
     assert (entry(console, "k").value, entry(console, "k").flags) == (b"mine", 7)
 
 
+@pytest.mark.slow
 def test_a_draft_outlives_its_login_and_is_never_submitted_by_the_next():
     console = Console(access=AccessSettings(mode="enforce"))
     secret = console.cookies["artemis-token"] = ADMIN["authorization"].removeprefix("Bearer ")
@@ -444,6 +445,7 @@ def test_a_refused_filter_is_shown_in_its_form(page, query):
     assert [each for each in found if each.get("value") == "typed"]
 
 
+@pytest.mark.slow
 def test_the_footers_name_commands_and_requests_that_work(hostile):
     console, pages = hostile
     for name, query in pages:
@@ -454,6 +456,7 @@ def test_the_footers_name_commands_and_requests_that_work(hostile):
                 console.get(link)
 
 
+@pytest.mark.slow
 def test_the_pages_show_and_do_only_what_the_token_covers():
     console = Console(access=AccessSettings(mode="enforce"))
     for name in ("shop/a", "shop/rw/b", "pay/c"):

@@ -119,6 +119,7 @@ def test_the_overview_counts_instances_rather_than_events():
     assert console.get().rows("Event", "Subject") == [("replaced", "2 instances"), ("registered", "2 instances")]
 
 
+@pytest.mark.slow
 def test_the_buttons_of_a_worker_cover_its_restart(console):
     def start(pid):
         console.register("web", f"w-{pid}", region_id="", metadata={"artemis.worker-of": "w"})

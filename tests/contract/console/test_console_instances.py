@@ -89,6 +89,7 @@ def test_a_registered_status_cannot_pose_as_a_state(status):
     assert not [link for link in page.links() if link.startswith("bring-back")]
 
 
+@pytest.mark.slow
 def test_a_warning_is_shown_as_a_warning_on_every_page():
     console = Console()
     checked(console, "a", "warning", "disk at 91%")
@@ -160,6 +161,7 @@ def test_the_header_names_the_region_and_groups_the_pages():
     assert groups == ["Health", "Catalog", "Routing", "Coordination", "Cluster"]
 
 
+@pytest.mark.slow
 def test_the_list_of_services_marks_canaries_and_primaries():
     console = Console()
     console.cookies["artemis-token"] = ADMIN["authorization"].removeprefix("Bearer ")

@@ -470,6 +470,7 @@ def test_an_ipv6_host_is_recognized_in_any_spelling(a):
     assert nodes_of(a) == {"web-1": NAME, "forwarded": NAME}
 
 
+@pytest.mark.slow
 def test_a_former_host_leaves_nothing_behind_when_its_node_is_removed(a, cluster):
     for number in range(20):
         declare(a, name=f"host-{number}")

@@ -65,6 +65,7 @@ def test_the_order_is_even_if_every_query_misses_the_cache_and_the_service_chang
     assert first_records(responses(addresses(20), 20, between=change_metadata)) == dict.fromkeys(addresses(20), 1)
 
 
+@pytest.mark.slow
 def test_callers_that_take_turns_each_reach_all_instances():
     found = responses(addresses(4), 400)
     for caller in range(4):

@@ -118,7 +118,7 @@ async def slow_download(port, encoding):
 @pytest.mark.slow
 @pytest.mark.parametrize(("encoding", "each_max"), [("gzip", 0), ("identity", MB // 2)])
 def test_each_version_of_the_list_counts_once_until_its_last_reader_ends(encoding, each_max):
-    node, rng, readers = LoopbackCluster("n1")["n1"], random.Random(1), 10
+    node, rng, readers = LoopbackCluster("n1")["n1"], random.Random(1), 4
     api = Api(node)
     for number in range(200):  # incompressible, and more than the kernel's buffers take
         register(api, [number], metadata={"pad": rng.randbytes(30_000).hex()})

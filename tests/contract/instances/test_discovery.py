@@ -114,6 +114,7 @@ def test_services_lists_everything_with_the_cluster_revision_as_version(method: 
     assert snake["response_status"] == {"status": "success", "error_code": "success"}
 
 
+@pytest.mark.slow
 def test_a_long_list_is_of_one_revision_although_it_takes_several_turns() -> None:
     cluster, api = registered()
     instances = [camel_instance(f"svc{n % 50}", f"i{n}") for n in range(5_000)]

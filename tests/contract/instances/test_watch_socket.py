@@ -249,6 +249,7 @@ class Stalled:
 BIG = "x" * 10_000
 
 
+@pytest.mark.slow
 def test_a_client_that_does_not_read_costs_a_bounded_buffer_for_a_bounded_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sockets, "SEND_S", 0.2)
 

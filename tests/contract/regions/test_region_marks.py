@@ -55,6 +55,7 @@ def dying_region(world, **settings):
     return eu, us, dying
 
 
+@pytest.mark.slow
 def test_held_instances_are_held_in_the_importer_and_the_next_region_is_added(world, monkeypatch):
     monkeypatch.setattr(export, "PAGE_MARKS_MAX", 30)
     monkeypatch.setattr(marks, "BATCH_MARKS_MAX", 40)

@@ -66,6 +66,7 @@ def limited_to(site, service):
     return {"authorization": f"Bearer {secret}"}
 
 
+@pytest.mark.slow
 def test_every_protocol_is_listed_with_its_services_and_interval(site, clock):
     for protocol, path, body, services, passing in [
         ("artemis", LOOKUP, None, ["orders"], None),
@@ -189,6 +190,7 @@ def test_read_limits_apply_to_the_viewer_and_to_the_reader(site, clock):
         assert "billing" not in text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name_length", [10, 5_000])
 def test_a_full_table_keeps_its_bound_and_its_readers_and_says_so(site, clock, monkeypatch, name_length):
     monkeypatch.setattr(readers, "BYTES_MAX", 200_000)

@@ -181,6 +181,7 @@ def test_the_class_that_overflows_loses_the_newest_services_of_its_largest_team(
             assert classes[name] < classes[omitted] or len(peers(name)) <= len(peers(omitted)) + 1
 
 
+@pytest.mark.slow
 def test_status_names_fifty_services_with_outages_first_and_stays_healthy(monkeypatch):
     monkeypatch.setattr(service_health, "SEARCH_TIMEOUT_S", 60)
     linked = LinkedNode()
@@ -249,6 +250,7 @@ def test_status_agrees_with_readyz_about_child_processes(name, required):
     assert found["problems"] == [f"n1: the {name} process is down, because it has exited"] * required
 
 
+@pytest.mark.slow
 def test_a_scrape_yields_to_the_event_loop():
     linked = LinkedNode()
     register(linked, [f"s{number}" for number in range(6_000)])

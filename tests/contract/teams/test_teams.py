@@ -457,6 +457,7 @@ def test_the_findings_are_bounded_and_the_fullest_come_first(site, monkeypatch):
     assert [message[:25] for message in findings(site)] == ["the share of team 'z' (5%", "the shares of 1 more team"]
 
 
+@pytest.mark.slow
 def test_lists_descriptions_and_metrics_name_the_owner(site):
     register(site, "Cart", "a"), register(site, "cart2", "b")
     assert [(row[0], row[-1]) for row in table(site, "services")] == [
@@ -500,6 +501,7 @@ def apply(site, flags="", code=0, **sections):
     return site.run(f"apply -f files {flags}", code)
 
 
+@pytest.mark.slow
 def test_apply_creates_changes_exports_and_prunes_teams(site):
     teams = [{"name": "Pay", "services": ["pay-", "Bill"], "share": "2.50%"}, {"name": "-", "share": "50%"}]
     assert "2 created" in apply(site, teams=teams)

@@ -160,6 +160,7 @@ steps = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(300))
 @given(st.lists(steps, max_size=12))
 @example(
@@ -223,6 +224,7 @@ def listed(console):
     return [each["instance_id"] for each in service["instances"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", ["machines", f"find?machine={IP}"])
 def test_the_console_drains_a_machine_whole_or_asks_for_the_region(page):
     console = console_with("eu", "eu")

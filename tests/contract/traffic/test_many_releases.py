@@ -145,6 +145,7 @@ def test_a_former_group_that_is_in_use_keeps_its_links(use):
     assert service.linked_groups() & set(map(group, range(4))) == {group(1)}
 
 
+@pytest.mark.slow
 def test_a_staged_weight_is_not_unlinked_unseen():
     service = Service()
     service.release(KEPT_MAX)

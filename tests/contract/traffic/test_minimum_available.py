@@ -206,6 +206,7 @@ def test_wait_counts_a_named_group_at_any_share(canary):
     assert "0 instances" in canary.run("wait web --group next --timeout 200ms", code=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("silent", [60, pytest.param(1_500, marks=pytest.mark.slow)])
 def test_wait_does_not_count_held_instances(site, silent):
     instances = [at(f"silent-{number}", number + 1, lease_ttl_ms=20_000) for number in range(silent)]
@@ -238,6 +239,7 @@ def key_fields(instance):
     return {name: instance[name] for name in ("region_id", "service_id", "instance_id")}
 
 
+@pytest.mark.slow
 def test_wait_counts_the_copies_of_a_failover_but_the_minimum_does_not(monkeypatch, capsys):
     site = Site(monkeypatch, capsys, "eu")
     site.add(linked_node.at("lab", "web", 1), linked_node.at("eu", "web", 2))

@@ -163,6 +163,7 @@ async def test_a_name_with_a_port_is_a_service_of_its_own_and_is_reported_if_it_
     assert "'orders:50051', which has no instances; xds:/// targets take no port" in finding.message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_an_endpoint_stays_in_its_locality_and_has_the_weight_that_envoy_gets(site, seed):
     rng = random.Random(seed)

@@ -62,6 +62,7 @@ def test_links_and_failovers_are_shown(us):
     assert reasons(us, "service=orders") == ["failover", "service", "not-up"]
 
 
+@pytest.mark.slow
 def test_imported_services_are_listed_apart_and_are_read_only(us):
     assert page(us, "services").column("Service") == ["orders"]
     imported = page(us, page(us, "regions").link("from=eu"))
@@ -87,6 +88,7 @@ def test_the_list_marks_a_failover_and_an_imported_instance_has_a_page(us):
     assert not [link for link in page(us, "service?id=stock@eu").links() if link.startswith(("canary", "enable"))]
 
 
+@pytest.mark.slow
 def test_a_stale_link_is_named_wherever_it_matters(us):
     async def refuse(_request):
         return httpx.Response(401)

@@ -96,6 +96,7 @@ def test_a_reload_stores_what_it_changes_and_a_default_only_if_it_is_written(tmp
     asyncio.run(scenario())
 
 
+@pytest.mark.slow
 def test_members_that_start_together_keep_each_others_settings(tmp_path, monkeypatch):
     monkeypatch.setattr(cluster_settings, "POLL_S", 0.02)
     sockets = {name: socket.socket() for name in ("n1", "n2")}

@@ -51,6 +51,7 @@ def test_tabs_before_comments_and_line_ends_change_nothing(endings, newline):
     assert yaml.load(text, YamlLoader) == yaml.load(text.encode("utf-16"), YamlLoader) == expected
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(1000))
 @given(st.lists(st.sampled_from(PIECES), max_size=12).map("".join))
 @example("a: |\n  \t\n  b")  # libyaml refuses it

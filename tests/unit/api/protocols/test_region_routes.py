@@ -181,6 +181,7 @@ def test_one_working_url_is_enough_for_an_import(world):
     world.link(eu, us)
 
 
+@pytest.mark.slow
 def test_no_read_route_has_the_secret(world):
     eu, us = world.region("eu", consul=True), world.region("us", consul=True)
     secret = world.link(eu, us)

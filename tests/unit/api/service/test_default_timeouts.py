@@ -37,6 +37,7 @@ def test_the_allowance_is_read_at_each_check_and_is_limited():
         deadline.remaining(node)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", WRITES, ids=str)
 def test_only_a_write_that_names_no_timeout_may_be_extended(write, monkeypatch):
     site = site_of()

@@ -122,6 +122,7 @@ def test_all_changes_of_one_entry_are_in_one_batch() -> None:
     play(story)
 
 
+@pytest.mark.slow
 def test_a_reader_of_a_service_is_never_called_for_another(monkeypatch: pytest.MonkeyPatch) -> None:
     looks = 0
     take = Subscription._poll

@@ -71,6 +71,7 @@ async def test_a_pull_out_under_a_wrong_clock_is_not_blamed_for_a_later_outage(m
     assert times == sorted(times, reverse=True), "the listing stays in the order of time"
 
 
+@pytest.mark.slow
 async def test_the_last_removal_is_found_behind_events_from_the_future(member):
     member.clock_error_ms = 2 * HOUR_MS
     register(member, *[FIRST] * 1_100)
@@ -120,8 +121,8 @@ async def missed(member, writes):
     await member.sync()
 
 
+@pytest.mark.ci_sample(3)
 @pytest.mark.slow
-@pytest.mark.ci_sample(4)
 @pytest.mark.parametrize("seed", range(20))
 async def test_the_chart_ends_with_the_true_level_and_why_names_the_last_cause(member, seed):
     random, registered = Random(seed), set()

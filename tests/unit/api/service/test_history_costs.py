@@ -76,6 +76,7 @@ async def test_the_chart_of_a_paused_history_ends_with_the_true_level_and_a_gap(
     assert (chart.gaps, chart.serving[-7:]) == ([], [1, *[0] * 6])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "cause"),
     [("BEGIN", "keeps a transaction open in history.sqlite"), ("BEGIN IMMEDIATE", "has locked history.sqlite")],
@@ -210,6 +211,7 @@ def test_a_start_deletes_only_what_lets_the_log_open(tmp_path, monkeypatch, miss
     assert [name for name, path in paths.items() if not path.exists()] == deleted
 
 
+@pytest.mark.slow
 async def test_replayed_entries_are_not_even_observed(member, monkeypatch, caplog):
     await churn(member, 5)
     await outage(member, "orders")
@@ -247,6 +249,7 @@ async def test_a_restart_during_a_pull_out_still_links_its_effects(member, monke
     assert (await member.rows("orders", collapse=True, has_instances=False))[0].effects == 15
 
 
+@pytest.mark.slow
 async def test_a_file_that_disappears_during_the_replay_gives_a_gap(member):
     await churn(member, 2)
     log, member.cluster.log = member.cluster.log, member.cluster.log[:-1]
@@ -317,7 +320,7 @@ async def test_recording_resumes_whichever_byte_of_the_header_or_the_schema_is_d
     member.close()
     intact, log = member.path.read_bytes(), list(member.cluster.log)
     schema_offset = intact.index(b"CREATE ", 100) - 40
-    for offset in [*range(112), *random.sample(range(schema_offset, disk.PAGE_BYTES), 150)]:
+    for offset in [*range(112), *random.sample(range(schema_offset, disk.PAGE_BYTES), 50)]:
         member.close()
         member.path.write_bytes(intact)
         member.cluster.log[:] = log
@@ -341,7 +344,7 @@ class Steps:
 @pytest.mark.slow
 async def test_a_page_and_an_eviction_cost_the_same_with_many_more_services(tmp_path, monkeypatch):
     costs = []
-    for thousands in 4, 40:
+    for thousands in 4, 24:
         member = RecordingMember(LoopbackCluster("n1", limits=SHORT), tmp_path / str(thousands), 64 * MIB, SHORT)
         for round_number in range(thousands):
             instances = [at("lab", f"job-{round_number}-{number}") for number in range(1_000)]

@@ -80,6 +80,7 @@ async def test_every_term_that_lasts_a_second_is_recorded_among_steady_changes(m
     assert [row.event.term for row in rows] == [first + 3, first + 2, first + 1, first]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_finished", [False, True], ids=["while it is written", "once it is written"])
 async def test_a_crash_one_round_after_a_snapshot_leaves_no_gap(member, is_finished):
     rng = random.Random(1)

@@ -69,6 +69,7 @@ def wait(replica, ms=11_000):
         replica.entry()
 
 
+@pytest.mark.slow
 @given(st.sampled_from(KINDS), st.lists(st.sampled_from(["start", "wait", "dismiss", "unregister"]), max_size=12))
 def test_each_loss_is_reported_until_it_is_dismissed(kind, actions):
     replica, restarted = CheckedReplica(), CheckedReplica()

@@ -187,6 +187,7 @@ async def test_a_member_that_missed_a_drain_or_a_dismissal_finds_it(member, monk
     assert notes == {"drained": (True, False), "retired": (False, True), "down": (False, False)}
 
 
+@pytest.mark.slow
 async def test_the_periods_shrink_with_the_database(member):
     for number in range(3):
         outage(member, *[f"service-{number}-{each}" for each in range(40)])

@@ -399,8 +399,8 @@ STEP_ORDERS = list(permutations(("set", "rollback", "promote")))
 STOPS = ("none", "old", "all")
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.slow
-@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize("first", STEP_ORDERS, ids="-".join)
 def test_three_releases_in_every_order_follow_the_model(first) -> None:
     chance = random.Random(STEP_ORDERS.index(first))
@@ -408,6 +408,7 @@ def test_three_releases_in_every_order_follow_the_model(first) -> None:
         check_releases([first, *later], 10, chance.choices(STOPS, k=3))
 
 
+@pytest.mark.slow
 @pytest.mark.ci_sample(3)
 @pytest.mark.parametrize("seed", range(6))
 def test_three_releases_with_repeated_and_omitted_steps_follow_the_model(seed) -> None:

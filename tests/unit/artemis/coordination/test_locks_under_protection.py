@@ -88,7 +88,7 @@ class Fleet(CheckedReplica):
         return {name for name in has if has[name]}
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @settings(max_examples=8)
 @given(

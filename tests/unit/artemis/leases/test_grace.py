@@ -40,6 +40,7 @@ class Clients(CheckedReplica):
         return {*self.listed(), *self.registry.sessions.by_id}
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 12_000), st.integers(0, 15_000), st.sets(st.sampled_from(KINDS))), max_size=8))
 @example([(11_000, 5_000, set(KINDS)), (12_000, 1_801, set()), (0, 9_000, set()), (0, 1_800, set())])
 def test_everything_expires_when_the_clock_minus_the_grace_reaches_its_deadline(steps):

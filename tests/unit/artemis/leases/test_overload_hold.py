@@ -53,6 +53,7 @@ def kind(request):
     return request.param
 
 
+@pytest.mark.slow
 @given(
     kind=st.sampled_from(["lease", "check"]),
     leases_min=st.sampled_from([2, 3, 50]),

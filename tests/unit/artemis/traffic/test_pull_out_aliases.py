@@ -86,6 +86,7 @@ def test_views_do_not_show_the_configured_id() -> None:
     assert "worker" not in targets
 
 
+@pytest.mark.slow
 def test_the_command_needs_no_region_for_a_machine_with_and_without_one(monkeypatch) -> None:
     with registry() as memory, memory.client() as client:
         for module in (api_client, changes):

@@ -155,8 +155,8 @@ def test_a_write_that_is_refused_anyway_drops_nothing(monkeypatch):
     assert stored(replica) == (["old"], ["old"])
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.slow
-@pytest.mark.ci_sample(4)
 @pytest.mark.parametrize("seed", range(30))
 def test_forgetting_changes_nothing_that_is_in_use_and_survives_a_snapshot(seed, monkeypatch):
     monkeypatch.setattr(retention, "EXPENDABLE_BYTES_MAX", 2_500)

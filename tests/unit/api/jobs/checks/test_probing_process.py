@@ -54,6 +54,7 @@ async def test_no_process_runs_without_check_networks():
         assert (process.generation, server.requests) == (0, [])
 
 
+@pytest.mark.slow
 async def test_probes_on_demand_follow_the_settings_and_are_bounded(monkeypatch):
     monkeypatch.setattr(process_module, "REQUESTS_MAX", 1)
     async with scripted_server(OK, None) as server, running() as process:

@@ -150,6 +150,7 @@ def test_a_cut_removes_nothing_and_delays_no_request(world):
     assert (us.ids("orders@eu"), us.link("eu")["errors"]) == ([], [])
 
 
+@pytest.mark.slow
 def test_a_refused_token_removes_nothing_and_a_new_invitation_resumes_the_link(world):
     eu, us = world.region("eu"), world.region("us")
     eu.register(DB1)
@@ -210,6 +211,7 @@ def test_a_resync_changes_only_what_differs(world, reason):
     world.until(lambda: us.ids("orders@eu") == ["db-3@eu"] and us.link("eu")["state"] == "current")
 
 
+@pytest.mark.slow
 def test_a_first_copy_is_throttled_and_survives_the_loss_of_its_member(world):
     eu, us = world.region("eu"), world.region("us", "n1", "n2")
     eu.register(*many(1_500))
@@ -223,6 +225,7 @@ def test_a_first_copy_is_throttled_and_survives_the_loss_of_its_member(world):
     assert sum(len(each.changes) for each in us.cluster["n2"].proposed) == 750
 
 
+@pytest.mark.slow
 def test_a_large_entry_comes_in_bounded_pages(world):
     eu, us = world.region("eu"), world.region("us")
     world.link(eu, us)
@@ -311,6 +314,7 @@ def test_eureka_instances_without_an_id_stay_distinct_from_local_ones_with_their
         assert sorted(ids) == ["pay-1", "pay-1@eu"]
 
 
+@pytest.mark.slow
 def test_the_importer_learns_the_exporters_members_unless_its_urls_are_pinned(world):
     eu, us, ap = world.region("eu", "n1", "n2"), world.region("us"), world.region("ap")
     first, second = "https://n1.eu.test:8080", "https://n2.eu.test:8080"

@@ -61,6 +61,7 @@ async def test_directions_and_patterns_select_what_is_copied(world):
         )
 
 
+@pytest.mark.slow
 @bridged(MockEureka)
 async def test_a_move_and_its_way_back_do_not_wait_for_the_cache_of_eureka(world):
     await pair(world)
@@ -159,6 +160,7 @@ async def test_two_bridges_do_not_keep_each_others_copies_alive(world):
     await world.agree({})
 
 
+@pytest.mark.slow
 @bridged(*BOTH)
 async def test_what_is_down_drained_or_without_a_share_gets_no_traffic_on_the_other_side(world):
     bridge = await pair(world)
@@ -275,6 +277,7 @@ async def test_a_cancellation_is_believed_even_while_eureka_is_settling(world):
     await world.agree({"web/new": 2})
 
 
+@pytest.mark.slow
 @bridged(MockEureka)
 async def test_an_instance_that_one_node_of_eureka_knows_stays(world):
     nodes = {"old": world.old, "peer": MockEureka()}
@@ -292,6 +295,7 @@ async def test_an_instance_that_one_node_of_eureka_knows_stays(world):
     assert not (await world.bridge(transport=transport, urls=("http://old", "http://peer")).check()).can_switch_off
 
 
+@pytest.mark.slow
 @bridged(*BOTH)
 async def test_an_empty_artemis_keeps_its_copies_at_the_old_registry(world):
     await pair(world)
@@ -349,6 +353,7 @@ async def test_bridges_for_other_services_neither_wait_for_nor_disturb_each_othe
     assert (await world.revision(), len(world.old.writes())) == (before, 2)
 
 
+@pytest.mark.slow
 @bridged(MockEureka)
 async def test_a_replica_that_cannot_read_the_old_registry_is_unready_and_steps_down(world):
     cut_off = MockEureka()
@@ -416,6 +421,7 @@ async def test_retry_after_is_honoured(world):
     assert times[1] - times[0] >= 0.99
 
 
+@pytest.mark.slow
 @bridged(*BOTH)
 async def test_check_dry_run_and_clean(world):
     world.old.start("web", "old", 1)

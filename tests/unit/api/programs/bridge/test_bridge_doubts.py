@@ -116,6 +116,7 @@ async def test_after_a_restore_deletions_arrive_and_lost_keys_outlive_a_takeover
     assert await has_keys_now(world, "a", "a1", "b")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_last_write", [False, True], ids=["then a write", "as the last write"])
 @bridged(*ONE_VERSION)
 async def test_the_deletion_of_other_keys_after_a_restore_takes_no_lost_key_with_it(world, is_last_write):
@@ -198,6 +199,7 @@ async def test_the_receipts_of_version_0_4_0_still_mark_copies(world):
 # Keys that were written in Artemis
 
 
+@pytest.mark.slow
 @bridged(MockConsul)
 async def test_a_copy_that_was_written_with_its_own_value_survives_the_tidying_of_consul(world):
     await copied_keys(world, "native", "set", "cas", "txn", "untouched")
@@ -217,6 +219,7 @@ async def test_a_copy_that_was_written_with_its_own_value_survives_the_tidying_o
     assert await has_keys_now(world, "native", "set", "cas", "txn")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("adopt", [False, True])
 @bridged(MockConsul)
 async def test_a_copy_that_was_applied_survives_the_tidying_of_consul(world, adopt):
@@ -244,6 +247,7 @@ async def test_check_lists_a_key_that_differs(world):
     assert (report.can_switch_off, report.notes) == (True, [])
 
 
+@pytest.mark.slow
 @bridged(MockConsul)
 async def test_check_fails_until_every_key_is_copied_or_left_behind(world):
     await copied_keys(world, "a")
@@ -265,6 +269,7 @@ async def test_check_fails_until_every_key_is_copied_or_left_behind(world):
 # Permissions
 
 
+@pytest.mark.slow
 @bridged(*ALL_VERSIONS)
 async def test_check_fails_while_anything_may_be_hidden(world):
     async def check(*hidden):
@@ -309,6 +314,7 @@ async def test_without_a_token_no_command_says_that_it_is_done(world):
     assert await world.bridge().clean() == (0, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hidden", [("service", None), ("node", None), ("service", "web"), ("node", "a")], ids=str)
 @bridged(*ALL_VERSIONS)
 async def test_a_bridge_that_loses_permissions_removes_nothing_and_recovers(world, hidden):

@@ -50,6 +50,7 @@ MALFORMED = [
 ]
 
 
+@pytest.mark.slow
 @bridged(MockEureka, MockJava)
 async def test_a_bad_listing_changes_nothing(world):
     responses = [httpx.Response(200, content=each) for each in MALFORMED]
@@ -148,6 +149,7 @@ def test_dry_run_fails_instead_of_agreeing_while_consul_hides_everything(command
     assert (code, "agree" in output, "may not read all services" in output) == (1, False, True)
 
 
+@pytest.mark.slow
 def test_check_says_what_still_registers_and_exits_with_0_when_nothing_does(command):
     command.old.start("web", "a\x1b")
     command.old.start("other", "b")

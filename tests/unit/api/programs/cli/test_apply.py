@@ -132,6 +132,7 @@ def roll_back_next(site, name="canary", **weights):
     site.post("rules/rollback", service_id="db", rule=name, group_id="next", **ANN)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["canary", "colors"])
 @pytest.mark.parametrize("percent", [10, 100])
 def test_an_apply_gives_a_rolled_back_group_no_share_in_a_new_zone(site, name, percent):
@@ -207,6 +208,7 @@ def test_an_apply_keeps_a_canary_that_an_operator_has_resumed_in_one_zone(site):
     assert (sorted(site.lookup("db")), site.shares("db")) == (["db-1", "db-3"], {"stable": 90, "next": 10})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["canary", "colors"])
 def test_a_rule_matches_while_its_groups_grow_and_shrink(site, name):
     def member(number, group, zone):
@@ -295,6 +297,7 @@ def test_an_instance_of_consul_is_neither_replaced_nor_exported(site):
     assert site.stdout == ""
 
 
+@pytest.mark.slow
 def test_a_limited_token_applies_only_its_own_services_and_keys(site):
     write(Path("other"), instances=[instance(service_id="billing")], keys=[{"key": "billing/x", "value": ""}])
     site.run("apply -f other")
@@ -414,6 +417,7 @@ def test_only_adoption_moves_an_object_to_another_set(site):
     assert "2 deleted" in site.run("apply -f other --set team --prune-all")
 
 
+@pytest.mark.slow
 def test_the_wrong_directory_prunes_nothing(site):
     write(TEAM, **ALL_KINDS)
     site.run("apply -f team")
@@ -452,6 +456,7 @@ def test_a_restored_backup_knows_its_sets(site):
 # Interruptions and concurrency
 
 
+@pytest.mark.slow
 def test_a_large_set_takes_several_transactions(site):
     write(TEAM, keys=[{"key": f"k{number}", "value": "x" * 400_000} for number in range(4)])
     entries = len(site.cluster.log)
@@ -624,6 +629,7 @@ def test_an_export_can_be_limited(site):
     assert list(json.loads(site.stdout)) == ["instances", "rules", "primaries"]
 
 
+@pytest.mark.slow
 def test_the_secrets_of_checks_never_leave_the_cluster(new_site, monkeypatch):
     def stored_checks(site):
         return [check.definition for check in site.node.registry.checks.table.by_id.values()]

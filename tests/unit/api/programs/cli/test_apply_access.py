@@ -68,6 +68,7 @@ def site(monkeypatch, capsys, tmp_path):
     return SecretSite(monkeypatch, capsys)
 
 
+@pytest.mark.slow
 def test_a_cluster_is_rebuilt_from_its_export(site):
     site.define(ORDERS, PEOPLE, GATEWAY, issuers=[CORP])
     plan = site.run("apply -f access --dry-run", 1)
@@ -92,6 +93,7 @@ def test_a_cluster_is_rebuilt_from_its_export(site):
     assert gateway.ends_at_ms == 4_070_908_800_000
 
 
+@pytest.mark.slow
 def test_tokens_of_commands_are_exported_without_a_secret_and_keep_it(site):
     secret = site.post("tokens/create", id="ci", right="operate", services=["pay", "a,b-"], days=3)["token"]
     site.commit(PutToken(Token("export-west", b"x" * 32, "export")))
@@ -167,6 +169,7 @@ def test_a_secret_that_another_token_gets_during_the_apply_is_refused(site, monk
     assert site.token("orders") is None
 
 
+@pytest.mark.slow
 def test_a_new_secret_replaces_that_of_the_last_apply_but_not_a_rotated_one(site, monkeypatch):
     site.define(ORDERS)
     site.run("apply -f access")
@@ -205,6 +208,7 @@ def test_what_the_commands_refuse_requires_force(site, token, issuer, message):
     site.assert_matches("-f access")
 
 
+@pytest.mark.slow
 def test_an_issuer_is_fetched_when_it_changes_and_its_bearer_goes_nowhere_else(site, monkeypatch):
     with Provider(bearer=SECRETS["B"]) as provider:
         issuer = {"name": "k8s", "url": provider.url + "/", "audiences": ["artemis"], "bearer": {"env": "B"}}
@@ -251,6 +255,7 @@ def test_a_prune_revokes_a_rotated_token_and_spares_the_one_in_use(site):
     assert not site.node.registry.issuers.by_name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["off", "enforce"])
 def test_only_an_admin_sees_or_changes_them(site, monkeypatch, mode):
     monkeypatch.setattr(applying, "SETTINGS", replace(applying.SETTINGS, access=AccessSettings(mode=mode)))
@@ -275,6 +280,7 @@ def test_only_an_admin_sees_or_changes_them(site, monkeypatch, mode):
     assert [token.id for token in site.node.registry.tokens] == ["boss"]
 
 
+@pytest.mark.slow
 def test_an_admin_changes_its_own_secret_after_all_other_transactions(site, monkeypatch):
     boss = {"name": "boss", "right": "admin", "secret": {"env": "A"}}
     site.define(boss)

@@ -43,6 +43,7 @@ def generated(site):
     return {each["reference"]: each["value"] for page in pages for each in page["hidden"]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["original", "generated", "both", "none"])
 def test_an_export_reproduces_the_values(site, other, names):
     variables = {
@@ -66,6 +67,7 @@ def test_keys_share_a_variable_only_if_they_have_the_same_value(site, value, nam
     assert exported(site, "--keys b")["keys"][0]["value"] == {"env": "VERSION"}
 
 
+@pytest.mark.slow
 def test_the_variable_does_not_overwrite_a_later_change(site):
     site.post("keys/put", key="a", value="/w==")
     site.run("export copy")

@@ -135,6 +135,7 @@ def mishap(request, site):
     return f"apply {paths} --set team --prune", warning, deletions
 
 
+@pytest.mark.slow
 def test_a_doubtful_prune_requires_yes(site, monkeypatch, mishap):
     command, doubt, deletions = mishap
     site.run(f"{command} --dry-run --json", code=1)

@@ -102,6 +102,7 @@ def unrecorded(monkeypatch):
         yield patch
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_recorded", [False, True])
 def test_a_url_that_stays_keeps_its_password(site, apply_with_variables, unrecorded, is_recorded):
     if is_recorded:
@@ -118,6 +119,7 @@ def test_a_url_that_stays_keeps_its_password(site, apply_with_variables, unrecor
     assert stored_checks(site)[0].headers == before.headers != ()
 
 
+@pytest.mark.slow
 def test_a_second_export_matches_after_its_checks_were_reordered(site, apply_with_variables):
     write_checks(check("A"), check("B", failures=5))
     apply_with_variables()
@@ -131,6 +133,7 @@ def test_a_second_export_matches_after_its_checks_were_reordered(site, apply_wit
     assert "no changes" in site.run("apply -f out --force")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("distinction", [{}, {"name": "b"}, {"failures": 5}])
 def test_without_its_variables_a_check_is_recognized_or_refused(site, apply_with_variables, unrecorded, distinction):
     write_checks(check("A"), check("B", **distinction))
@@ -154,6 +157,7 @@ def write_secrets():
     write(TEAM, set="team", instances=[instance(checks=[check("A")])], keys=[{"key": "k", "value": {"env": "B"}}])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["empty", "not set"])
 @pytest.mark.parametrize(("name", "field"), [("A", "checks[0].url"), ("B", "keys[0].value")])
 def test_a_variable_without_a_value_keeps_the_secret_only_on_purpose(site, monkeypatch, state, name, field):
@@ -218,6 +222,7 @@ def test_neither_a_difference_nor_an_export_shows_a_former_secret(site, apply_wi
     assert '"plain"' in site.run("export --json")
 
 
+@pytest.mark.slow
 def test_a_value_of_unknown_origin_is_not_shown(site, apply_with_variables, unrecorded):
     write_secrets()
     apply_with_variables()

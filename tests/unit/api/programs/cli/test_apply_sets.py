@@ -92,6 +92,7 @@ def test_a_restored_backup_knows_what_sets_share(site):
     assert site.keys() == {"db/limit": b"50"}
 
 
+@pytest.mark.slow
 def test_sharing_cannot_push_an_object_into_the_set_of_another_team(site):
     apply(site, "other", keys=[{"key": "billing/x", "value": ""}])
     secret = site.post("tokens/create", id="team", right="none", write_keys=["db/"])["token"]

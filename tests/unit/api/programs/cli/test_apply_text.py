@@ -49,6 +49,7 @@ def views(text):
     return [diff(None, text), *(exported(text, name) for name in FORMATS)]
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(st.lists(ORDINARY_TEXT, min_size=1, max_size=3))
 def test_ordinary_text_is_written_as_it_is(lines):
@@ -56,6 +57,7 @@ def test_ordinary_text_is_written_as_it_is(lines):
         assert all(line in view for line in lines)
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(ORDINARY_TEXT, st.sampled_from(HIDDEN), st.integers(0, 40))
 def test_a_hidden_character_is_escaped_wherever_it_is(text, hidden, at):

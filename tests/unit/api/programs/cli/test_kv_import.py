@@ -95,6 +95,7 @@ def test_a_namespace_is_dropped_only_on_purpose(site):
     assert (site.stdout, list(site.keys())) == ("imported 2 keys\n", ["a", "b"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("no_value", [{"value": None}, {"Value": None}, {}])
 def test_a_null_is_refused_unless_its_key_is_empty_or_new(site, no_value):
     full = rows_of("a", 600) + rows_of("z", 600)  # more than a page
@@ -130,6 +131,7 @@ def set_quota(site, **quota):
     site.commit(SetCoordinationQuota(CoordinationQuota(**quota)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("quota", "team", "limit"),
     [
@@ -155,6 +157,7 @@ def test_an_import_may_fill_a_quota_but_not_exceed_it(site, quota, team, limit):
     import_rows(site, rows_of("a", 150) + rows_of("b", 150))
 
 
+@pytest.mark.slow
 def test_an_import_frees_room_before_it_needs_it(site):
     set_quota(site, key_bytes=25_000)
     import_rows(site, rows_of("z", 200, size=100))
@@ -170,6 +173,7 @@ def test_the_prefixes_of_teams_are_read_to_the_last_page(site, monkeypatch):
     assert "'last'" in import_rows(site, rows_of("z", 200), 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["an outage", "Ctrl-C"])
 def test_an_import_that_fails_midway_prints_its_undo(site, cause):
     def interfere(request):

@@ -113,6 +113,7 @@ def test_single_writes_are_reverted_by_one_restore_which_can_be_undone(site):
     assert site.keys() == wrong
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("repair", ["restore k --to {good}", "undo {first}"])
 def test_the_good_value_outlasts_a_job_that_repeats_a_wrong_one(site, repair):
     good = put(site, "k", "k/same")
@@ -132,6 +133,7 @@ def test_the_good_value_outlasts_a_job_that_repeats_a_wrong_one(site, repair):
     assert site.keys()["k"] == b"wrong"
 
 
+@pytest.mark.slow
 def test_repeated_imports_neither_evict_the_good_values_nor_hinder_the_undo_of_the_first(site):
     limit_versions(site, 200_000)
     put(site, *NAMES[:100])
@@ -168,6 +170,7 @@ def test_an_import_of_most_of_the_budget_is_reverted(site, repair, importer):
         assert site.keys() == wrong
 
 
+@pytest.mark.slow
 def test_a_large_import_names_the_restore_that_reverts_it(site):
     put(site, "pay/000", "payroll/a")
     good = site.keys()
@@ -197,6 +200,7 @@ def test_the_holders_of_a_consul_semaphore_are_not_evicted(site):
     assert len(site.keys()) == 2
 
 
+@pytest.mark.slow
 def test_the_dry_run_of_a_purge_says_which_values_can_still_be_kept(site):
     for number in range(14):
         put(site, "k", value=b"%d" % number)
@@ -348,6 +352,7 @@ def test_the_revision_before_a_second_is_not_one_of_its_dropped_writes(site, set
     )
 
 
+@pytest.mark.slow
 def test_a_preview_names_the_writers_of_what_it_reverts_and_no_others(site):
     cron, ann, bob = (as_writer(site, name) for name in ("cron", "ann", "bob"))
     before = bob(*NAMES[:3], "pay/same", value=b"good")

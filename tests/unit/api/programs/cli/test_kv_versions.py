@@ -92,6 +92,7 @@ def test_a_deletion_and_its_dry_run_say_truly_whether_it_can_be_undone(site, mon
     assert (cause or "restored 3 keys") in site.run(f"kv undo {revision}", 1 if cause else 0)
 
 
+@pytest.mark.slow
 def test_the_history_has_pages_and_outlasts_the_large_writes_of_another_team(site):
     names = [f"pay/{number:03}" for number in range(75)]
     written = put(site, *names)

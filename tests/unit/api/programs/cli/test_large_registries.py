@@ -267,12 +267,14 @@ def test_an_import_is_refused_or_else_its_advice_works(site, old, new, budget, f
     assert (site.keys() == before) == fits
 
 
+@pytest.mark.slow
 def test_an_import_of_the_same_values_needs_no_force(site):
     limit_versions(site, 600_000)
     import_values(site, 1_000)
     assert "warning" not in import_values(site, 1_000)
 
 
+@pytest.mark.slow
 def test_a_backup_is_advised_only_for_overwritten_keys(site):
     limit_versions(site, 102_400)
     assert "--from-backup" not in import_values(site, 10)
@@ -281,6 +283,7 @@ def test_a_backup_is_advised_only_for_overwritten_keys(site):
     assert 0 < int(re.search(r"key_versions_bytes is (\d+) KiB", printed)[1]) <= 100
 
 
+@pytest.mark.slow
 def test_no_undo_is_advised_without_versions(site):
     limit_versions(site, 0)
     printed = import_values(site, 10) + import_values(site, 11)
@@ -342,6 +345,7 @@ def test_a_small_import_lists_few_other_keys_wherever_they_are(site, monkeypatch
     assert sum(sizes) <= 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("names", "pages"), [(OTHERS[::10], 5), (OTHERS[::50], 5), (OTHERS[:300] + OTHERS[-300:], 2)])
 def test_a_large_import_needs_no_more_requests_than_one_listing(site, monkeypatch, names, pages):
     store_keys(site, OTHERS)
@@ -349,6 +353,7 @@ def test_a_large_import_needs_no_more_requests_than_one_listing(site, monkeypatc
     assert (len(sizes), f"{len(names)} keys with content would be emptied" in printed) == (pages, True)
 
 
+@pytest.mark.slow
 @pytest.mark.ci_sample(2)
 @pytest.mark.parametrize("seed", range(5))
 def test_an_import_finds_every_key_that_it_overwrites(site, monkeypatch, seed):

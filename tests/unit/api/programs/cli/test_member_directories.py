@@ -141,6 +141,7 @@ def test_the_replacement_of_a_promoted_read_replica_becomes_a_voter(option):
     assert ("read_replica" in settings("n4"), peers()["n1"]) == (False, ["n1", "n2", "n3", "n4"])
 
 
+@pytest.mark.slow
 def test_the_directories_list_the_voters_and_those_that_will_vote():
     text = Path("cluster/n2/member.toml").read_text()
     Path("cluster/n2/member.toml").write_text(text.replace("peers.n1", "[peers]\nn1").replace("peers.", ""))
@@ -239,6 +240,7 @@ def test_a_failed_program_is_reported():
     assert (installation.run("sh", "-c", "exit 1", check=False), installation.run("true")) == (None, "")
 
 
+@pytest.mark.slow
 def test_an_installed_member_needs_nothing_from_its_directory(machine, tmp_path):
     backups_dir = tmp_path / 'back "ups" 100%'
     assert artemis(f"tls init other {THREE} --backup-dir '{backups_dir}'") == 0

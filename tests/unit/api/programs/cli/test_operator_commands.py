@@ -303,6 +303,7 @@ SPELLINGS = [
 """Each list has the ways to write one address."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("same", SPELLINGS, ids=lambda same: same[0])
 def test_a_default_id_is_replaced_exactly_at_the_same_address(artemis, same) -> None:
     assert artemis(f"register db {same[0]}").code == 0
@@ -400,6 +401,7 @@ def test_leader_move_avoids_a_member_with_a_finding(slow, successor):
     assert healthiest_follower({"members": members, "findings": findings}) == successor
 
 
+@pytest.mark.slow
 def test_outages_lists_failures_and_on_request_orderly_stops(artemis, client) -> None:
     web = Instance(service_id="web", instance_id="w1", url="http://web-1.test/", zone_id="east", region_id="eu")
     for status in ("down", "up", "down"):

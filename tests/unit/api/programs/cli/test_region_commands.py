@@ -155,6 +155,7 @@ def test_a_rotation_prints_only_a_secret_and_is_listed(artemis):
     assert "changes only the secret" in artemis("region export ap --rotate --all", code=2)
 
 
+@pytest.mark.slow
 def test_the_history_has_the_changes_of_failover_policies(artemis, linked):
     artemis("failover set vault --to ap,eu --always --by bob --reason drill")
     artemis("failover unset vault --by cy")

@@ -139,6 +139,7 @@ def random_instance(rng):
     return fields
 
 
+@pytest.mark.slow
 @pytest.mark.ci_sample(4)
 @pytest.mark.parametrize("seed", range(80))
 def test_the_definition_restores_a_generated_instance(site, seed):
@@ -225,6 +226,7 @@ def test_a_log_gets_only_the_name_and_nothing_is_read_for_it(full):
     assert paths == ["/api/registry/register"]
 
 
+@pytest.mark.slow
 def test_a_token_is_restored_with_the_variable_of_its_secret(site, monkeypatch):
     secret = site.post("tokens/create", id="other", right="read")["token"][:-4] + "AAAA"
     monkeypatch.setenv("SHOP", secret)
@@ -235,6 +237,7 @@ def test_a_token_is_restored_with_the_variable_of_its_secret(site, monkeypatch):
     assert site.node.registry.tokens.get("shop").digest == digest
 
 
+@pytest.mark.slow
 def test_nothing_is_said_if_nothing_durable_is_lost(site):
     for line in (
         f"{DB} --check tcp",
@@ -255,6 +258,7 @@ def test_nothing_is_said_if_nothing_durable_is_lost(site):
         assert_silent(site, line, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.ci_sample(3)
 @pytest.mark.parametrize("seed", range(20))
 def test_no_secret_of_a_generated_instance_reaches_a_log(site, seed):
@@ -308,6 +312,7 @@ def test_secrets_of_checks_become_variables(site, monkeypatch):
     assert stored_checks(site) == before
 
 
+@pytest.mark.slow
 def test_a_definition_that_export_refuses_is_not_shown(site, monkeypatch):
     site.run(f"{DB} --permanent --check http=http://127.0.0.1:1/s3cret")
     handle = site._handle
@@ -436,6 +441,7 @@ def routes(site):
     return shares, sorted((each["group_id"], each.get("zone_id", "")) for each in found["out"])
 
 
+@pytest.mark.slow
 @pytest.mark.ci_sample(4)
 @pytest.mark.parametrize("seed", range(40))
 def test_the_definition_restores_a_generated_rule(site, seed):
@@ -466,6 +472,7 @@ def port():
         yield server.getsockname()[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "is_replaced"), [("db-1", True), ("db-2", False)])
 def test_run_starts_its_program_and_then_announces_what_it_replaces(site, port, name, is_replaced):
     def before_request(request):
@@ -480,6 +487,7 @@ def test_run_starts_its_program_and_then_announces_what_it_replaces(site, port, 
     assert ("This will replace the permanent instance db-1 of db" in printed) == is_replaced
 
 
+@pytest.mark.slow
 def test_run_forwards_signals_and_exits_while_the_notice_is_being_read(site, port):
     has_ended = threading.Event()
 

@@ -122,6 +122,7 @@ def test_only_the_request_that_ends_a_command_is_denied(site, run, monkeypatch, 
     assert not needless
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "has_hint"), [("keys", True), ("admin", True), ("part-of-a-folder", False)])
 def test_an_import_advises_a_restore_if_its_token_may_run_it(site, run, monkeypatch, name, has_hint):
     monkeypatch.setenv("ARTEMIS_TOKEN", site.post("tokens/create", id=name, **TOKENS[name])["token"])
@@ -154,6 +155,7 @@ def test_the_other_members_are_discovered_if_the_token_may_list_them(site, run, 
     assert (code, denials, any("up-registry-nodes" in path for path in paths)) == (0, [], discovers)
 
 
+@pytest.mark.slow
 def test_a_node_without_access_control_is_not_asked_about_a_token_that_it_ignores(site, run, monkeypatch):
     site.api = Api(site.node, replace(SETTINGS, access=replace(SETTINGS.access, mode="off")))
     monkeypatch.setenv("ARTEMIS_TOKEN", "of-another-cluster")

@@ -158,6 +158,7 @@ async def play(seed):
         )
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_both_sides_agree_and_nothing_of_anybody_else_has_changed(seed, monkeypatch):

@@ -35,6 +35,7 @@ def has_web(world):
     world.put_slice("web-a", {A: True, B: True})
 
 
+@pytest.mark.slow
 async def test_a_standby_takes_over_unnoticed_and_the_replaced_sync_writes_no_more():
     async with new_world() as world:
         has_web(world)
@@ -60,6 +61,7 @@ async def test_a_standby_takes_over_unnoticed_and_the_replaced_sync_writes_no_mo
         assert {each.method for each in first.connection.requests} <= {"GET"}
 
 
+@pytest.mark.slow
 async def test_a_leader_that_is_cut_off_gives_way_to_a_standby(monkeypatch):
     monkeypatch.setattr(leadership, "STEP_DOWN_S", 0.1)
     monkeypatch.setattr(leadership, "TICK_S", 0.05)
@@ -180,6 +182,7 @@ async def test_the_failure_of_some_objects_delays_no_other(fault, monkeypatch):
         assert replica.status.is_ready
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("second", ["web-b", "admin-a"], ids=["one Service", "two Services"])
 async def test_two_ports_of_one_name_are_both_imported_and_keep_their_ids(second):
     async with new_world() as world:
@@ -210,6 +213,7 @@ async def test_names_that_would_replace_the_api_server_in_pods_are_refused():
         assert sum("is reserved" in line for line in replica.status.describe()) == 3
 
 
+@pytest.mark.slow
 async def test_a_service_has_only_the_families_of_its_endpoints():
     async with new_world(["IPv4", "IPv6"]) as world:
 
@@ -334,6 +338,7 @@ async def test_a_watch_that_ends_at_once_is_reopened_after_a_backoff(monkeypatch
     assert times[5] - times[0] >= 0.3  # half of 20 + 40 + 80 + 160 + 320 ms, at the lowest jitter
 
 
+@pytest.mark.slow
 async def test_a_canary_without_a_share_is_not_ready():
     async with new_world() as world:
 

@@ -145,6 +145,7 @@ class Replica:
         await asyncio.wait([self.task])
 
 
+@pytest.mark.slow
 @in_memory
 async def test_a_standby_takes_over_and_the_replaced_process_cannot_write(memory, client):
     first = Replica(client)
