@@ -205,6 +205,7 @@ def test_changes_are_counted_in_the_background_after_the_first_read(counted, mon
     asyncio.run(scenario())
 
 
+@pytest.mark.slow
 def test_a_slow_recount_does_not_overwrite_a_later_one(monkeypatch):
     async def scenario():
         linked = LinkedNode()

@@ -371,7 +371,7 @@ def free_bytes(replica):
     return replica.registry.accounts.by_team["a"].limits["bytes"] - recount(replica.registry)["a", "bytes"]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("exact_moves_max", [0, 1_000])
 @pytest.mark.parametrize("work_per_entry", [10, 2_000])
 @pytest.mark.parametrize("seed", range(3))

@@ -126,6 +126,7 @@ def test_a_limited_token_gives_an_instance_no_name_of_another_service() -> None:
     assert [each["errorCode"] for each in answer["failedInstances"]] == ["no-permission"]
 
 
+@pytest.mark.slow
 def test_a_client_of_eureka_overrides_the_status_of_its_own_instances_only() -> None:
     site = Site()
     limited, operator = bearer(site.token("register", "shop-")), bearer(site.token("operate"))

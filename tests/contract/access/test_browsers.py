@@ -42,6 +42,7 @@ def test_a_page_of_another_origin_is_refused(method: str, path: str, origin: str
     assert "access-control-allow-origin" not in answer.headers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "path"), PATHS)
 def test_an_allowed_page_may_read_the_answer(method: str, path: str) -> None:
     plain = ask(method, path, {})
@@ -96,6 +97,7 @@ def test_a_page_whose_name_was_led_to_this_node_is_refused(host: str, signs: dic
         assert "allowed_hosts" in answer.json()["message"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("headers", [{}, {"accept-language": "*", "sec-fetch-mode": "cors"}], ids=["plain", "Node.js"])
 def test_clients_that_are_no_browsers_may_use_any_name(headers: dict[str, str]) -> None:
     for method, path in PATHS[:3]:

@@ -82,6 +82,7 @@ def test_keys_come_only_over_tls_or_loopback(shared, provider):
     assert "hunter2" not in refusal(shared, url=provider.url.replace("//", "//ann:hunter2@")) + str(shared.lines)
 
 
+@pytest.mark.slow
 def test_wrong_fixed_keys_are_refused(shared):
     weak = RSAAlgorithm.to_jwk(rsa.generate_private_key(65537, 1024).public_key(), as_dict=True)
     for keys, cause in (
@@ -114,6 +115,7 @@ def test_a_provider_may_need_a_ca_a_bearer_token_and_another_address(shared):
     assert "hunter2" not in f"{response.text}{shared.admin('issuers').text}{shared.lines}"
 
 
+@pytest.mark.slow
 def test_the_first_jwt_with_a_new_key_is_accepted(site, provider):
     old = site.jwt()
     assert (site.status(old), provider.requests) == (200, [])
@@ -125,6 +127,7 @@ def key_set(*names):
     return {"keys": [jwk(name) for name in names]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [key_set("k1"), 503], ids=["outdated", "failed"])
 def test_one_bad_response_of_the_provider_refuses_no_new_key(site, provider, first):
     provider.documents["/keys"] = chain([first], repeat(key_set("k1", "k2")))
@@ -198,6 +201,7 @@ def test_a_short_request_is_refused_while_the_provider_hangs_and_the_new_key_pas
     play(story)
 
 
+@pytest.mark.slow
 def test_beyond_the_rate_limit_a_new_key_waits_and_a_missing_one_stays_refused(site, provider, monkeypatch):
     monkeypatch.setattr(refresh, "DEMAND_INTERVAL_S", 1_000)
     assert [site.status(site.jwt("forged")) for _ in range(3)] == [401] * 3
@@ -216,6 +220,7 @@ def test_unknown_keys_cause_few_fetches_and_choose_no_url(site, provider, monkey
     assert provider.requests == [DISCOVERY, "/keys"] * refresh.DEMAND_BURST
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [503, {"keys": []}])
 def test_the_leader_follows_the_provider_and_keeps_the_keys_through_an_outage(site, provider, monkeypatch, fault):
     for name in ("POLL_S", "REFRESH_S", "DEMAND_INTERVAL_S"):
@@ -238,6 +243,7 @@ def test_the_leader_follows_the_provider_and_keeps_the_keys_through_an_outage(si
     assert site.admin("issuers").json()["issuers"][0]["key_ids"] == ["k2"]
 
 
+@pytest.mark.slow
 def test_a_late_fetch_does_not_bring_back_a_replaced_key(site):
     former = site.node.registry.issuers.by_name["corp"]
     site.admin("issuers/remove", {"name": "corp"})

@@ -287,6 +287,7 @@ def test_a_batch_may_need_several_tokens_and_an_expired_one_does_not_count(site)
     assert [site.registers(text, name) for name in ("shop", "cart")] == [True, False]
 
 
+@pytest.mark.slow
 def test_the_console_shows_each_viewer_behind_a_proxy_its_own_page(site):
     site.grant("admins", "admin", claims=[("sub", "<root>")])
     page = site.call(site.jwt(sub="<root>"), "/ui/tokens")

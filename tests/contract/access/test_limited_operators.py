@@ -133,6 +133,7 @@ def key_of(service_id, instance_id):
     return {"region_id": "local", "service_id": service_id, "instance_id": instance_id}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["owner", "outsider"])
 def test_what_concerns_all_services_is_refused_with_the_reason(node, name):
     for write in OF_ALL_SERVICES:

@@ -53,6 +53,7 @@ def test_the_number_of_remembered_jwts_is_bounded(site, monkeypatch):
     assert "2 clients" in findings(site, "jwt-expired")[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overlap_ms", [40 * MINUTE_MS, 24 * 60 * MINUTE_MS])
 def test_a_former_secret_is_reported_in_the_last_quarter_of_its_overlap_and_after_it(site, overlap_ms):
     old = site.create("shop")

@@ -338,6 +338,7 @@ _IDS = st.lists(st.text("ab", min_size=1, max_size=3), max_size=3).map(tuple)
 _SCOPES = st.builds(ServiceScope, _IDS, _IDS, st.just(()))
 
 
+@pytest.mark.slow
 @given(_SCOPES, _SCOPES)
 def test_a_limit_has_narrowed_if_it_loses_a_service(before, after):
     covered = [*before.exact, *(f"{prefix}c" for prefix in before.prefixes)]

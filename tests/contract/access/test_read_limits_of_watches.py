@@ -119,6 +119,7 @@ async def test_a_watch_ends_only_if_it_loses_one_of_its_services():
         assert denials == [(403, "stock")] * 2
 
 
+@pytest.mark.slow
 @played
 async def test_a_blocking_list_has_the_limit_of_its_end_and_is_not_woken_by_other_services():
     async with limited_team() as team:
@@ -151,6 +152,7 @@ async def test_a_read_is_not_sent_if_the_limit_has_narrowed_meanwhile(prefixes, 
         assert (response.status_code, "stock" in response.text) == (status, status == 200)
 
 
+@pytest.mark.slow
 @played
 async def test_java_clients_keep_their_other_services():
     async with limited_team() as team:

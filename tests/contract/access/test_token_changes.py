@@ -128,6 +128,7 @@ def test_a_session_passes_to_the_new_secret_and_the_old_one_lasts_a_day(site):
     assert not [secret for secret in (old, new) if secret in str(site.lines)]
 
 
+@pytest.mark.slow
 def test_no_secret_is_revived_and_their_number_is_bounded(site):
     expired = site.create("shop", days=1)
     site.now_ms += DAY_MS

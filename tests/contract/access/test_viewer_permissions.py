@@ -83,6 +83,7 @@ def test_console_and_api_agree_and_no_loss_of_a_permission_shows_more(
     site.add_issuer(jwks={"keys": [jwk("k1")]})  # the site is shared
 
 
+@pytest.mark.slow
 def test_the_holder_of_an_unmatched_jwt_sees_the_claims_that_a_token_can_require():
     site = Company(anonymous_read=("192.0.2.0/24",))
     claims = {"k8s.io/x": {"pod": {"a/b": "<b>cart"}}, "/odd": 7, "email": "a@b", "email_verified": False, "no": None}

@@ -190,6 +190,7 @@ def test_the_lease_report_has_hidden_leases_but_no_permanent_instances(node, api
     assert [lease["instance"] for lease in report["leases"]["orders"]] == ["lab/zone1/orders/a"]
 
 
+@pytest.mark.slow
 def test_running_checks_changes_nothing_and_no_secret_is_shown(node, api):
     done(register(api, checks=[{"type": "http", "url": "/up?key=s3cret", "headers": {"X-Key": "s3cret"}}, TTL]))
     index = node.registry.applied_index
@@ -210,6 +211,7 @@ def test_each_route_requires_its_permission(node):
     assert api.post("/api/checks/run", {"service_id": "orders", "instance_id": "a"}).status_code == 401
 
 
+@pytest.mark.slow
 def test_the_console_tells_failing_from_pulled_out(api):
     done(register(api, permanent=True, checks=[TTL]))
     done(api.post("/api/checks/report", {**KEY, "verdict": "failing", "note": "<b>disk</b>"}).json())
@@ -220,6 +222,7 @@ def test_the_console_tells_failing_from_pulled_out(api):
     assert "&lt;b&gt;disk" in pages["checks"]
 
 
+@pytest.mark.slow
 def test_the_console_probes_an_instance_and_neither_shows_nor_searches_secrets(api):
     done(register(api, checks=[{"type": "http", "url": "/up?key=s3cret"}]))
     page = api.get("/ui/instance?service=orders&instance=a").text

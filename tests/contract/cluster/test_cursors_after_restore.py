@@ -58,6 +58,7 @@ def test_a_delta_is_compacted(clusters, path: str, consistency: str) -> None:
     assert "x-artemis-compacted" in response.headers, response.text
 
 
+@pytest.mark.slow
 def test_a_blocking_query_of_consul_returns_at_once_with_another_index(clusters) -> None:
     first, second = clusters
     index = first.api.get("/v1/health/service/orders").headers["x-consul-index"]
@@ -75,6 +76,7 @@ def test_a_eureka_delta_makes_the_client_fetch_everything(clusters) -> None:
     assert delta["apps__hashcode"] != full["apps__hashcode"]
 
 
+@pytest.mark.slow
 def test_revisions_and_epochs_in_conditions_and_renewals_do_not_match() -> None:
     first, second = Restored(EPOCH_MS, writes=2), Restored(EPOCH_MS + HOUR_MS, writes=2)
     for condition in ({"expected_revision": first.record.revision}, {"expected_epoch": first.record.lease_id}):

@@ -159,6 +159,7 @@ def samples(api: Api) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]:
     }
 
 
+@pytest.mark.slow
 def test_the_four_documented_metrics_move() -> None:
     api = Api(LoopbackCluster()["n1"])
     names = (

@@ -246,6 +246,7 @@ def test_it_is_not_safe_while_leases_are_held() -> None:
     assert (answer["isSafe"], answer["isSafeCheckEnabled"], answer["leaseCount"]) == (False, True, 60)
 
 
+@pytest.mark.slow
 def test_many_leases_are_encoded_in_turns_and_what_ends_meanwhile_is_left_out() -> None:
     cluster = LoopbackCluster()
     node = cluster["n1"]

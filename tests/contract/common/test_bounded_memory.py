@@ -83,6 +83,7 @@ def large_service(instances):
     return node
 
 
+@pytest.mark.slow
 def test_eureka_does_not_find_an_instance_of_a_large_service_that_it_cannot_show():
     api = Api(large_service(LIGHT_BATCH_SIZE))
     api.post("/api/registry/register", {"instances": [snake_instance("web", "portless", port=0, url="")]})

@@ -100,6 +100,7 @@ def test_the_longest_turn_does_not_depend_on_the_size_of_the_registry(
     assert not grown
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("service_of", ["s{}x".format, "big".format], ids=["many-services", "one-service"])
 @pytest.mark.parametrize("path", ["/eureka/apps", "/eureka/apps/delta", "/api/discovery/prometheus"])
 def test_large_instances_do_not_share_a_turn(

@@ -64,6 +64,7 @@ def test_with_a_majority_the_same_read_is_linearizable() -> None:
     assert (code(answer), answer.headers["x-artemis-consistency"]) == ("success", "linearizable")
 
 
+@pytest.mark.slow
 def test_by_default_it_is_refused() -> None:
     node, _ = cut_off()
     answer = Api(node).post(*SERVICE)
@@ -104,6 +105,7 @@ def test_a_leader_that_does_not_answer_is_waited_for_half_of_the_budget(monkeypa
     assert asked == [500, 900]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", ["stale", "session"])
 def test_a_default_that_needs_no_majority_is_given_as_it_is(level: Any) -> None:
     node, _ = cut_off()

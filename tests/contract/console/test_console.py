@@ -46,6 +46,7 @@ def test_the_first_page_says_who_leads_and_what_is_registered() -> None:
     assert "artemis member replace n2 NEW-ID HOST:PORT" in console.get("members").text
 
 
+@pytest.mark.slow
 def test_the_first_page_begins_with_the_worst_and_joins_what_happened_at_once() -> None:
     console = Console()
     for name in "abc":
@@ -170,6 +171,7 @@ def test_lists_come_in_pages_and_are_searched() -> None:
     assert "No service matches the filters." in console.get("services", trouble="true").text
 
 
+@pytest.mark.slow
 def test_only_a_service_that_never_was_may_be_misspelled() -> None:
     console = Console()
     for name in ("orders-1", "orders-2"):
@@ -218,6 +220,7 @@ def test_an_order_says_what_it_hits_and_shows_the_state_after_it() -> None:
     assert "Unregistered." in console.get(left).text
 
 
+@pytest.mark.slow
 def test_weights_are_released() -> None:
     console = Console()
     for group in ("blue", "green"):
@@ -269,6 +272,7 @@ def test_a_form_says_that_nothing_was_changed_only_if_that_is_certain(definite) 
     assert ("Nothing was changed" in text, "outcome is unknown" in text) == (definite, not definite)
 
 
+@pytest.mark.slow
 def test_a_token_is_kept_in_a_cookie_that_only_the_console_gets() -> None:
     console = Console(access=AccessSettings(mode="enforce"))
     for page in ("", "services", "pull-out"):
@@ -298,6 +302,7 @@ def test_after_log_in_the_form_is_there_again() -> None:
     assert console.api.get("/ui/log-in").headers["location"] == "./"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("headers", "status"),
     [
@@ -315,6 +320,7 @@ def test_forms_of_other_sites_change_nothing(headers: dict[str, str], status: in
     assert ("out" in console.get("service", id="orders").states()) == (status == 303)
 
 
+@pytest.mark.slow
 def test_a_form_is_bounded_whatever_encoding_it_names() -> None:
     console = Console()
     console.register()
@@ -360,6 +366,7 @@ def test_open_pages_hear_of_changes_once(monkeypatch: pytest.MonkeyPatch) -> Non
     asyncio.run(story())
 
 
+@pytest.mark.slow
 def test_all_who_look_at_a_page_share_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(site, "RENDER_CACHE_S", 3600)  # a busy machine may need longer than the default
     console = Console()

@@ -86,6 +86,7 @@ def test_misspelled_names_get_the_nearest_match(console):
     assert "a group has no serving instance" in console.confirm("canary", page).text
 
 
+@pytest.mark.slow
 def test_names_stay_text(console):
     for group in (HOSTILE, "stable"):
         console.register(HOSTILE, group, group_id=group)

@@ -96,6 +96,7 @@ def test_holders_and_waiters_are_listed_in_order():
     assert page.column("Event") == ["granted"]
 
 
+@pytest.mark.slow
 def test_a_revocation_waits_for_the_holder_unless_it_is_forced():
     console = Console()
     acquire(console, "reports", "first"), acquire(console, "reports", "second")
@@ -136,6 +137,7 @@ def consul_lock(console, key, token=None, session=None, **terms):
     return session
 
 
+@pytest.mark.slow
 def test_consul_locks_come_in_pages_and_their_keys_say_what_ends_with_the_session(monkeypatch):
     monkeypatch.setattr(coordination_pages, "PAGE_ROWS", 1)
     console = Console(consul=True)
@@ -155,6 +157,7 @@ def test_consul_locks_come_in_pages_and_their_keys_say_what_ends_with_the_sessio
         assert ("Release" in page.text) == (key != "ephemeral")
 
 
+@pytest.mark.slow
 def test_releasing_a_consul_lock_needs_force_and_spares_a_successor_and_unseen_locks():
     console = Console(consul=True)
     first = consul_lock(console, "db/leader")
@@ -172,6 +175,7 @@ def test_releasing_a_consul_lock_needs_force_and_spares_a_successor_and_unseen_l
     assert entry(console, "db/leader").session_id == second
 
 
+@pytest.mark.slow
 def test_consul_locks_are_seen_by_key_prefix_and_released_only_by_their_token_or_an_admin():
     console = Console(consul=True, access=AccessSettings(mode="enforce"))
     own, other = (call(console, "tokens/create", id=name, right="none", write_keys=["db/"])["token"] for name in "ab")
@@ -203,6 +207,7 @@ def test_a_token_for_keys_or_locks_starts_at_their_page(field, home):
 # Primaries
 
 
+@pytest.mark.slow
 def test_both_kinds_of_primary_are_listed_and_moved():
     console = Console()
     for name in "abc":
@@ -226,6 +231,7 @@ def test_both_kinds_of_primary_are_listed_and_moved():
 # Keys
 
 
+@pytest.mark.slow
 def test_keys_are_browsed_by_folder_and_in_pages():
     console = Console()
     puts = [{"op": "put", "key": f"config/orders/k{number:03}", "value": "c2VjcmV0"} for number in range(101)]
@@ -349,6 +355,7 @@ def test_a_deleted_key_is_not_brought_back_unasked():
     assert entry(console, "k") is None
 
 
+@pytest.mark.slow
 def test_a_failed_save_says_why_and_keeps_the_draft():
     console = Console()
     put(console, "k", b"old")
@@ -415,6 +422,7 @@ def hostile():
     return console, pages + [(page, {"key": name}) for page in ("keys", "edit-key", "delete-key")]
 
 
+@pytest.mark.slow
 def test_names_and_values_stay_text(hostile):
     console, pages = hostile
     for name, query in pages:
@@ -495,6 +503,7 @@ def test_the_pages_show_and_do_only_what_the_token_covers():
     assert "reads shop/*; writes shop/rw/*; locks pay/*" in console.get("tokens").column("Keys and locks")
 
 
+@pytest.mark.slow
 def test_a_deleted_key_is_found_compared_and_restored_but_never_over_a_newer_value():
     console = Console()
     put(console, "a/k", b"same\nlimit = 1\n")
@@ -517,6 +526,7 @@ def test_a_deleted_key_is_found_compared_and_restored_but_never_over_a_newer_val
     )
 
 
+@pytest.mark.slow
 def test_a_folder_is_restored_from_its_history_but_never_beyond_what_the_preview_showed():
     console = Console()
     put(console, "a/k", b"good")
@@ -540,6 +550,7 @@ def test_a_folder_is_restored_from_its_history_but_never_beyond_what_the_preview
         assert problem in console.get("restore-keys", prefix="a/", to=to).text
 
 
+@pytest.mark.slow
 def test_the_restore_form_takes_the_times_of_the_history_and_names_writers_and_kept_writes(monkeypatch):
     def put_at(at_ms, key, value):
         monkeypatch.setattr(loopback, "EPOCH_MS", at_ms - console.node.registry.clock_ms)
@@ -589,6 +600,7 @@ def test_a_difference_shows_an_insertion_however_long_the_lines_are(separator, c
         assert sum(len(line) for _, line in found.lines) < 1_100
 
 
+@pytest.mark.slow
 def test_restoring_a_version_asks_before_it_reverts_a_later_deletion():
     console = Console()
     put(console, "a/k", b"1")

@@ -54,6 +54,7 @@ def test_an_instance_that_is_down_needs_no_confirmation(console, action):
     assert "To confirm" not in console.get(action, **{**V1, "instance": "v2"}).text
 
 
+@pytest.mark.slow
 def test_bringing_back_an_instance_says_that_its_machine_keeps_it_out(console):
     console.operate("pull-out", instance={"service_id": "vault", "instance_id": "v1"})
     console.operate("pull-out", machine={"ip": "10.0.0.1"})
@@ -66,12 +67,14 @@ def test_bringing_back_an_instance_says_that_its_machine_keeps_it_out(console):
     assert "Brought back." not in after
 
 
+@pytest.mark.slow
 def test_a_misspelled_target_gets_the_nearest_match(console):
     target = {**V1, "service": "vaullt"}
     assert "'vault'" in console.get("pull-out", **target).text
     assert "no registered instance matches" in submit(console, "pull-out", **target).text
 
 
+@pytest.mark.slow
 def test_an_instance_with_only_a_url_is_pulled_out_with_its_machine():
     console = Console()
     instance = {"service_id": "orders", "instance_id": "a", "url": "http://10.30.0.7:8080/"}
@@ -81,6 +84,7 @@ def test_an_instance_with_only_a_url_is_pulled_out_with_its_machine():
     assert submit(console, "pull-out", **form, sure="10.30.0.7").states() == ["out"]
 
 
+@pytest.mark.slow
 def test_the_link_of_an_instance_without_a_region_matches_it():
     console = Console()
     console.api.post("/api/registry/register", {"instances": [snake_instance("orders", "a", region_id="")]})
@@ -104,6 +108,7 @@ def test_an_unknown_parameter_does_not_break_a_preview(console):
     assert "pull it out" in console.get("unregister", **V1, path="x").text
 
 
+@pytest.mark.slow
 def test_an_instance_that_the_node_refuses_to_unregister_is_not_reported_as_gone():
     console = Console(zone_id="a", any_zone=False)
     Api(console.cluster["n2"]).post("/api/registry/register", {"instances": [member("v1", "vault", zone_id="b")]})

@@ -35,6 +35,7 @@ def test_an_instance_shows_its_state_and_why_its_checks_metadata_and_history():
     assert "registered" in page.column("Event")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["a/../b?c=d&e#f", "größe 😀", HOSTILE])
 def test_the_actions_of_an_instance_return_to_its_page(name):
     console = Console()
@@ -50,6 +51,7 @@ def test_the_actions_of_an_instance_return_to_its_page(name):
     assert set(page.column("Event")) == {"registered", "pulled out", "brought back", "unregistered"}
 
 
+@pytest.mark.slow
 def test_the_same_id_in_two_regions_has_two_pages():
     console = Console(any_zone=True)
     checked(console, "a", "passing")
@@ -63,6 +65,7 @@ def test_the_same_id_in_two_regions_has_two_pages():
     assert marks(console.get("instance", service="orders", instance="a")) == ["healthy"] * 2
 
 
+@pytest.mark.slow
 def test_an_instance_without_a_region_keeps_its_reasons_and_history():
     console = Console()
     console.register(region_id="", checks=[TTL])
@@ -140,6 +143,7 @@ def test_checks_are_listed_worst_first_with_counts_and_search():
         assert console.api.get(f"/api/checks?{query}").status_code == 400
 
 
+@pytest.mark.slow
 def test_a_failure_is_on_the_first_page_of_many_checks():
     console = Console()
     passing = [{**TTL, "initial": "passing"}]

@@ -34,11 +34,13 @@ def test_columns_tell_a_canary_from_the_others(shop, page):
     assert {("a", "canary", "2.10.0", "http beta"), ("b", "stable", "2.9.1", "http")} <= set(rows)
 
 
+@pytest.mark.slow
 def test_each_state_has_its_own_mark(shop):
     assert shop.get("service", id="orders").states() == ["healthy", "out", "down", "failing"]
     assert shop.get("services").column("Problems and pull-outs") == ["", "1 down 1 failing 1 pulled out"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("query", "instances", "services"),
     [
@@ -100,6 +102,7 @@ def test_a_heading_sorts_and_then_reverses(shop):
     assert shop.get(ascending.link("sort=-health")).column("Service") == ["billing", "orders"]
 
 
+@pytest.mark.slow
 def test_sorting_spans_all_pages():
     console = Console()
     instances = [snake_instance(f"s{n % 3}", f"i{n}", metadata={"version": f"1.{n}"}) for n in range(103)]
@@ -109,6 +112,7 @@ def test_sorting_spans_all_pages():
     assert versions == [*(f"1.{n}" for n in reversed(range(103))), ""]
 
 
+@pytest.mark.slow
 def test_machines_are_listed_and_pulled_out(shop):
     page = shop.get("machines")
     assert page.rows("Address", "Name", "Up", "Services") == [
@@ -125,6 +129,7 @@ def test_machines_are_listed_and_pulled_out(shop):
     assert (out.column("Address"), out.link("ip=")) == (["10.0.0.9"], "bring-back?ip=10.0.0.9&region=lab")
 
 
+@pytest.mark.slow
 def test_a_service_page_shows_its_route_rule_with_the_real_shares(shop):
     shop.register(name="f", group_id="stable", zone_id="z0")
     groups = [{"group_id": name, "zone_id": "z0", "weight": weight} for name, weight in (("stable", 9), ("canary", 1))]

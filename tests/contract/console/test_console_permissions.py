@@ -41,6 +41,7 @@ def test_each_action_has_an_operation():
     assert {name for name in OPERATIONS if not name.startswith("view")} == ACTIONS.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("token", "of_orders", "of_cart", "of_cluster"),
     [
@@ -64,11 +65,13 @@ def test_a_viewer_without_a_token_is_offered_what_leads_to_the_login():
     assert offered(Console(), "members") == {"lead"}
 
 
+@pytest.mark.slow
 def test_a_mode_that_only_warns_offers_everything_and_logs_nothing(caplog):
     assert offered(secured("read", mode="warn"), "service", id="orders") == OF_SERVICE
     assert "refuse" not in caplog.text
 
 
+@pytest.mark.slow
 def test_a_token_for_registrations_unregisters_its_own_instance():
     console = secured("register", "orders")
     for name, is_last in (("b", False), ("a", True)):

@@ -45,6 +45,7 @@ def test_an_id_alone_reveals_no_service_that_the_token_may_not_read():
         assert finding.code == code
 
 
+@pytest.mark.slow
 def test_why_takes_an_id_alone():
     console = with_expired()
     assert reasons(console, "instance=WEB-80") == [("expired", "web-80")]
@@ -61,6 +62,7 @@ def test_the_search_shows_a_past_instance_beside_a_registered_one(text):
     assert page.link("instance=web-80&")
 
 
+@pytest.mark.slow
 def test_the_filter_finds_each_name_under_by():
     console = Console()
     console.register()
@@ -72,6 +74,7 @@ def test_the_filter_finds_each_name_under_by():
     assert not console.get("history", actor="Zoë").column("By")
 
 
+@pytest.mark.slow
 def test_links_keep_the_period_of_the_chart():
     page = with_expired().get("service", id="cart", period="6h", zone="nowhere")
     assert page.hidden_fields()["period"] == "6h"

@@ -69,6 +69,7 @@ def test_a_secret_is_shown_once_and_its_token_works_until_it_is_revoked(console,
     assert "Nothing changed." in console.confirm("revoke-token", preview).text
 
 
+@pytest.mark.slow
 def test_a_token_is_replaced_only_on_request_and_only_once(console):
     first = create(console, "shop")
     form = replacement(console, "shop", "operate")
@@ -114,6 +115,7 @@ def test_a_certificate_token_has_no_secret(console):
     assert console.get("tokens").column("Name") == ["gateway certificate"]
 
 
+@pytest.mark.slow
 def test_revoking_ones_own_or_the_last_admin_token_needs_its_name(console):
     own, other = create(console, "ann", "admin"), create(console, "bob", "admin")
     asyncio.run(console.node.propose(PutToken(Token("expired", b"x" * 32, "admin", ends_at_ms=1)), timeout_ms=1_000))
@@ -140,6 +142,7 @@ def test_only_an_administrator_creates_and_revokes_tokens(console):
     assert [token.right for token in console.node.registry.tokens] == ["operate"]
 
 
+@pytest.mark.slow
 def test_tokens_come_in_pages_and_are_searched(console, monkeypatch):
     monkeypatch.setattr(tokens, "PAGE_ROWS", 2)
     for name in ("c-bot", "ann", "b-bot"):

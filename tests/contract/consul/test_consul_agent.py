@@ -236,6 +236,7 @@ def test_an_agent_names_its_datacenter_as_later_versions_of_consul_do(a):
 # Ids belong to hosts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leaves", [A, B])
 def test_two_hosts_with_one_id_are_two_instances(api, a, b, cluster, leaves):
     a.register(Address=A)
@@ -564,6 +565,7 @@ def test_a_critical_check_in_the_catalog_takes_the_instance_out_of_other_views(a
         assert len(api.get("/api/discovery/prometheus").json()) == count
 
 
+@pytest.mark.slow
 def test_a_write_decodes_only_the_registrations_that_it_names(api, a, monkeypatch):
     def register(number):
         a.register(ID=f"web-{number}")

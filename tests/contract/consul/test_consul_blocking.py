@@ -101,6 +101,7 @@ def lagging_follower(path):
     return cluster, get, before, get("", leader).headers["x-consul-index"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["", "&stale"])
 @pytest.mark.parametrize("path", [*WATCHED, "session/list"])
 def test_a_member_that_lags_never_takes_a_watcher_back_in_time(path, mode):

@@ -96,6 +96,7 @@ def test_a_catalog_node_captures_nothing_until_it_is_declared(a):
     ]
 
 
+@pytest.mark.slow
 def test_a_service_moves_at_its_next_registration_with_its_id_checks_maintenance_and_sessions(a):
     Host(a.api, B).register()  # takes the plain instance id
     a.register()
@@ -398,6 +399,7 @@ def register_native(host, name="native"):
     return host.api.post("/api/registry/register", {"instances": [instance]}).raise_for_status()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writer", ["agent", "catalog"])
 def test_a_failing_check_of_a_declared_host_hides_an_instance_of_another_protocol_that_registers_later(
     a, cluster, writer
@@ -513,6 +515,7 @@ def test_a_restored_backup_keeps_the_declarations(a, cluster):
     assert nodes_of(host, "?node-meta=rack:r7") == {"web-1": NAME}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("limit", "value"), [("rows", 2), ("bytes", 1)])
 def test_the_commands_declare_list_and_undeclare_beyond_one_page(monkeypatch, capsys, limit, value):
     monkeypatch.setattr(*{"rows": (routes, "ROWS_MAX"), "bytes": (declarations, "PAGE_BYTES_MAX")}[limit], value)

@@ -94,6 +94,7 @@ def test_a_node_that_fails_hides_its_instances_of_every_protocol(a, fault):
     assert addresses(api) == [A, A, B, A]
 
 
+@pytest.mark.slow
 def test_exports_and_failover_follow_the_verdict_of_a_node():
     with World() as world:
         eu, us = world.region("eu", consul=True), world.region("us", consul=True)
@@ -148,6 +149,7 @@ def test_members_run_the_checks_of_a_node(a, cluster):
     assert addresses(a.api) == []
 
 
+@pytest.mark.slow
 def test_protection_holds_nodes_that_fall_silent_together(a, cluster):
     commit(cluster, SetProtection(ProtectionSettings(leases_min=5)))
     hosts = [Host(a.api, f"10.0.1.{number}") for number in range(20)]
@@ -422,6 +424,7 @@ def test_a_large_node_is_removed_by_one_command_over_several_entries(a, cluster)
     assert max(counts) <= 300
 
 
+@pytest.mark.slow
 def test_a_removal_that_is_not_finished_is_not_reported_as_not_applied(a, cluster):
     commit(
         cluster, Register(tuple(Registration(instance("web", str(n), machine_name="big"), 9_000) for n in range(600)))
@@ -467,6 +470,7 @@ def restored(cluster):
     return new
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["log", "snapshot", "backup"])
 def test_nodes_of_format_6_are_migrated_with_their_checks_and_maintenance(source):
     cluster = old_logs.replayed("6-many-nodes")

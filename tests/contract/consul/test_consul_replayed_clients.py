@@ -81,6 +81,7 @@ def test_two_nomad_clients_keep_their_services(api, route):
     assert len(hosts[0].get("catalog/service/nomad-client?dc=local&near=_agent&stale=&tag=http&wait=2000ms")) == 2
 
 
+@pytest.mark.slow
 def test_a_trusted_proxy_without_the_header_is_reported_until_it_stops(cluster, api):
     now_ms = NOW_MS
     api.app = create_app(cluster["n1"], SETTINGS, now_ms=lambda: now_ms)
@@ -209,6 +210,7 @@ def nodes_in(value):
         yield from nodes_in(each)
 
 
+@pytest.mark.slow
 def test_every_node_has_the_address_that_kiwi_requires(api):
     host, written = Host(api, A), {"wan": "192.0.2.1", "other": "x"}
     host.register(Name="db")

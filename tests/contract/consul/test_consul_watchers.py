@@ -141,6 +141,7 @@ async def test_the_list_is_right_and_no_client_waits_with_an_outdated_one(seed, 
     assert held
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_watchers_wait_through_a_deploy_and_return_for_a_new_name_or_tag(monkeypatch):
     monkeypatch.setattr(queries, "DIGEST_INSTANCES_MAX", 0)  # the size of the registry makes no difference
@@ -185,6 +186,7 @@ async def test_a_client_that_saw_a_passing_state_elsewhere_gets_the_list_at_once
     assert (found.body, found.seconds) == (before.body, 0)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_change_is_encoded_once_and_only_for_its_service(monkeypatch):
     leader, _ = await two_members()
@@ -247,6 +249,7 @@ async def test_each_datacenter_has_its_own_list_and_watchers():
 # The deadline
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", [SERVICES, "catalog/nodes", "health/state/any", "health/service/orders?passing"])
 @pytest.mark.parametrize("is_large", [False, True])
 @pytest.mark.parametrize("wait_s", [2, 5])
@@ -292,6 +295,7 @@ async def test_no_query_outlasts_its_wait_by_more_than_a_sixteenth_and_one_build
         assert len({each.index for each in responses}) > 1
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_list_that_was_being_built_at_the_deadline_has_the_index_of_its_state(monkeypatch):
     leader, _ = await two_members()
@@ -321,6 +325,7 @@ async def test_a_list_that_was_being_built_at_the_deadline_has_the_index_of_its_
 # Quorum rounds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "is_shared"),
     [
@@ -409,6 +414,7 @@ async def test_a_change_is_delayed_by_one_round_at_most(after_s, delay_s):
     assert (await watcher).seconds == pytest.approx(after_s + delay_s, abs=0.005)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_without_a_quorum_a_query_falls_back_and_an_unready_member_refuses_at_once():
     _, follower = await two_members()

@@ -177,6 +177,7 @@ def test_the_audit_line_of_a_removed_node_counts_its_instances_and_names_some(tm
 # The state decides whose service a call reaches
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["service/deregister/web-1", "check/fail/service:web-1"])
 @pytest.mark.parametrize("first", [A, B])
 @pytest.mark.parametrize("departures_max", [4, 20_000])

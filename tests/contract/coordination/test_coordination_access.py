@@ -32,6 +32,7 @@ def test_existing_tokens_and_anonymous_clients_gain_nothing(secured):
             assert status(caller, path) == expected, path
 
 
+@pytest.mark.slow
 def test_keys_are_confined_to_their_prefixes(secured):
     app = secured.caller("app", read_keys=["shared/"], write_keys=["own/"])
     for key, reads, writes in ("own/a", 200, 200), ("shared/a", 200, 403), ("own", 403, 403), ("other", 403, 403):

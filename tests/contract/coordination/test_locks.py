@@ -142,6 +142,7 @@ def test_protection_holds_no_session(nodes):
     assert nodes.one.get("sessions")["sessions"] == []
 
 
+@pytest.mark.slow
 def test_listings_have_pages(nodes):
     sessions = sorted(nodes.one.session() for _ in range(3))
     for name in "b/2", "a", "b/1":
@@ -154,6 +155,7 @@ def test_listings_have_pages(nodes):
     assert ([each["id"] for each in page["sessions"]], page["more"]) == ([sessions[1]], True)
 
 
+@pytest.mark.slow
 def test_a_node_without_a_quorum_never_says_that_a_session_has_ended(nodes):
     nodes.cluster["n2"].follows, nodes.cluster["n2"].cut_off = False, True
     session = nodes.one.session()
@@ -162,6 +164,7 @@ def test_a_node_without_a_quorum_never_says_that_a_session_has_ended(nodes):
     assert nodes.two.send("GET", "locks").status_code == 503
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("field", "body"),
     [

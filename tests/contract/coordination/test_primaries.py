@@ -146,6 +146,7 @@ def test_resolvers_may_cache_everything_but_an_elected_primary():
     assert [orders.ask(name)[0].ttl for name in ("orders", "blue.orders")] == [30, 30]
 
 
+@pytest.mark.slow
 def test_a_drain_revokes_the_primary_and_its_successor_waits_for_the_release():
     orders = Orders()
     first, second = (orders.caller.campaign("orders", ip) for ip in IPS)
@@ -160,6 +161,7 @@ def test_a_drain_revokes_the_primary_and_its_successor_waits_for_the_release():
         assert f"\nartemis_{sample}.0\n" in metrics
 
 
+@pytest.mark.slow
 def test_a_detached_primary_loses_the_tag_and_keeps_the_lock_without_its_instance():
     orders = Orders()
     first, second = (orders.caller.campaign("orders", ip) for ip in IPS)
@@ -201,6 +203,7 @@ def test_the_cluster_moves_the_tag_in_the_entry_that_hides_the_primary_and_does_
     assert (refused.status_code, refused.json()["code"]) == (409, "conflict")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("register", [native, consul_agent, eureka])
 def test_a_move_wakes_watches_and_blocking_queries_and_is_in_the_history(register):
     orders = Orders(register)

@@ -64,6 +64,7 @@ def test_nodes_and_servers_resolve_only_with_consuls_api(node, host):
     assert resolve(node, *expected, consul=False) == ["NXDOMAIN"] * len(expected)
 
 
+@pytest.mark.slow
 def test_names_that_resolve_without_consuls_api_keep_their_records(node, host):
     instances = [snake_instance(name, ip="10.0.0.8") for name in ("consul", "db1.node")]
     host.api.post("/api/registry/register", {"instances": instances})
@@ -91,6 +92,7 @@ def test_a_node_resolves_whatever_its_health_until_it_is_removed(node, host):
     assert resolve(node, "db1.node") == ["NXDOMAIN"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limited_writes_first", [False, True])
 def test_node_names_ignore_the_addresses_that_limited_tokens_wrote(limited_writes_first):
     site = Site(http=replace(SETTINGS, region_id="lab"))

@@ -257,6 +257,7 @@ def test_formerr_has_the_question_if_it_parses_and_opt_if_the_query_has_one(over
     asyncio.run(run())
 
 
+@pytest.mark.slow
 def test_an_instance_out_of_traffic_leaves_soon() -> None:
     async def run() -> None:
         node = LoopbackCluster()["n1"]

@@ -298,6 +298,7 @@ def hanging(count, prefix=""):
     return [f"slow{prefix}{number}.example" for number in range(count)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "stuck",
     [
@@ -318,6 +319,7 @@ async def test_lookups_that_hang_delay_no_other_name(resolver, waits_briefly, st
         await until_async(lambda: server.records(DB), equals=["10.0.0.5"])
 
 
+@pytest.mark.slow
 async def test_names_that_keep_hanging_do_not_delay_one_that_failed_quickly(
     resolver, refreshes_often, waits_briefly, monkeypatch
 ):

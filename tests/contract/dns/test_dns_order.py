@@ -72,6 +72,7 @@ def test_callers_that_take_turns_each_reach_all_instances():
         assert first_records(found[caller::4]).keys() == set(addresses(4))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rdtype", ["A", "SRV"])
 def test_a_truncated_response_keeps_its_records_and_orders_them_evenly(rdtype):
     found = responses(addresses(200), 60, rdtype)

@@ -135,6 +135,7 @@ def random_history(rng, log_format):
     return node, Caller(Api(node).app)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "log_format"), [(1, 9), (2, 9), (3, 8)])
 @pytest.mark.parametrize("collapse", ["true", "false"])
 def test_pages_and_filters_agree_with_the_whole_history(seed, log_format, collapse, monkeypatch):
@@ -193,6 +194,7 @@ def test_the_console_finds_a_drain_after_many_registrations(count):
     console.get("history", 400, until="noon")
 
 
+@pytest.mark.slow
 def test_keys_and_locks_have_pages_and_filters():
     secured = Secured()
     for name in ("ann", "bob"):

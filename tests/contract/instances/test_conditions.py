@@ -194,6 +194,7 @@ def test_an_expectation_beside_the_instances_is_not_passed_over(path: str, field
     assert cluster["n1"].registry.revision == 2
 
 
+@pytest.mark.slow
 def test_a_heartbeat_under_an_earlier_epoch_is_refused_on_every_node() -> None:
     cluster, api = with_history()
     _, first = registered(api)
@@ -208,6 +209,7 @@ def test_a_heartbeat_under_an_earlier_epoch_is_refused_on_every_node() -> None:
     assert [failed["errorCode"] for failed in answer.json()["failedInstances"]] == ["data-not-found"]
 
 
+@pytest.mark.slow
 def test_a_retry_under_the_request_id_gets_the_first_answer_also_when_it_was_a_refusal() -> None:
     cluster, api = with_history()
     body = {"instances": [camel_instance(expectedRevision=0)]}

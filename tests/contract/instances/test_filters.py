@@ -80,6 +80,7 @@ def clock(monkeypatch):
     return now
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "path",
     [
@@ -107,6 +108,7 @@ def test_a_filter_that_timed_out_is_tried_again_although_the_service_is_unchange
     assert "draining" not in api.get(f"/{path}").text
 
 
+@pytest.mark.slow
 def test_a_filter_that_hangs_is_retried_with_backoff_on_a_bounded_number_of_threads(clock, monkeypatch, caplog):
     monkeypatch.setattr(filters, "TIMEOUT_S", 0.01)
     released, calls = threading.Event(), []

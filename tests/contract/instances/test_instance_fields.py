@@ -173,6 +173,7 @@ def test_another_region_gets_every_field():
         assert stored(importer.node.registry) == copy
 
 
+@pytest.mark.slow
 def test_an_export_restores_every_field(site, monkeypatch, capsys):
     apply(site, asdict(SAMPLE))
     site.run("export exported")
@@ -181,6 +182,7 @@ def test_an_export_restores_every_field(site, monkeypatch, capsys):
     assert stored(empty.node.registry) == SAMPLE
 
 
+@pytest.mark.slow
 def test_the_notice_of_a_removal_restores_every_field(site, monkeypatch):
     monkeypatch.setattr(removals, "stderr_is_terminal", lambda: True)
     apply(site, asdict(SAMPLE))

@@ -122,6 +122,7 @@ def test_a_held_instance_may_be_registered_as_it_was_looked_up() -> None:
     assert marked(api.post(LOOKUP, lookup).json()["services"][0]["instances"]) == set()
 
 
+@pytest.mark.slow
 def test_the_log_says_once_what_began_protection_and_what_ended_it(caplog: pytest.LogCaptureFixture) -> None:
     cluster, api, _ = silent()
     node = cluster["n1"]
@@ -165,6 +166,7 @@ def test_one_line_tells_of_many_services(
     assert said in message
 
 
+@pytest.mark.slow
 def test_metrics_tell_of_leases_and_of_what_is_held() -> None:
     cluster, api, instances = silent(("svc1", 60))
     api.post(HEARTBEAT, {"instances": instances[:50]})

@@ -46,6 +46,7 @@ def test_a_broken_body_is_told_before_the_missing_header() -> None:
     assert "not valid JSON" in answer.json()["message"]
 
 
+@pytest.mark.slow
 def test_a_replayed_registration_makes_no_two_nodes_differ() -> None:
     """The earlier server resurrected it on the one node that was told."""
     cluster = LoopbackCluster("n1", "n2")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from artemis.catalog.commands import Register
 from tests.support.http import Api, camel_instance
 from tests.support.loopback import LoopbackCluster
@@ -69,6 +71,7 @@ def picks(api: Api, times: int = 1, **body: object) -> list[str]:
     return [answer.json()["instance"]["instance_id"] for answer in answers]
 
 
+@pytest.mark.slow
 def test_a_look_up_by_one_config_picks_an_instance_that_is_up() -> None:
     api = Api(LoopbackCluster()["n1"])
     instances = [camel_instance(instance_id=name) for name in "abc"] + [camel_instance(instance_id="x", status="down")]

@@ -337,6 +337,7 @@ async def test_a_client_that_pings_and_does_not_read_is_not_read_either() -> Non
         await until_async(lambda: site.metric("artemis_sockets", kind="watch") == 0)
 
 
+@pytest.mark.slow
 def test_no_message_is_made_for_a_client_that_has_no_room_for_it() -> None:
     async def story() -> None:
         node = LoopbackCluster()["n1"]

@@ -114,6 +114,7 @@ async def test_a_stream_that_falls_behind_the_retained_changes_ends_with_compact
         assert (response.headers["content-type"], response.json()["compacted"]) == ("application/json", True)
 
 
+@pytest.mark.slow
 @played
 async def test_the_changes_of_a_busy_service_share_lines_and_none_is_lost(monkeypatch):
     monkeypatch.setattr(http_stream, "BURST_LINES", 2)

@@ -84,6 +84,7 @@ async def test_without_reloads_a_subscription_is_not_answered() -> None:
         assert brief(await talk.hear()) == ("new", "svc1", "i1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", [CHANGES, ALL_CHANGES])
 @played
 async def test_a_canary_that_leaves_is_followed_by_a_reload(path: str) -> None:

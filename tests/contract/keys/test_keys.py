@@ -114,6 +114,7 @@ def test_a_watch_gets_whole_transactions_and_is_not_compacted_by_other_keys(app,
         assert (response.status_code, response.json()["code"]) == (410, "compacted")
 
 
+@pytest.mark.slow
 def test_writes_of_keys_and_locks_do_not_compact_a_service_watcher(caller):
     caller.register("orders", "1")
     session = caller.session()

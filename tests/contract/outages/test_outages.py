@@ -89,6 +89,7 @@ def drain_other(console):
     pull_out(console.api, "orders", "b", "lab")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("steps", "event", "kind"),
     [
@@ -135,6 +136,7 @@ def headline(console):
 HEALTHY = ("All members and services are healthy.", False)
 
 
+@pytest.mark.slow
 def test_a_drain_after_an_expiry_is_listed_with_its_author_and_is_not_red_once_it_has_ended(console):
     console.register(lease_ttl_ms=5_000)
     console.register("orders", "b", ip="10.0.0.2")
@@ -149,6 +151,7 @@ def test_a_drain_after_an_expiry_is_listed_with_its_author_and_is_not_red_once_i
     assert ("ann" in by, details) == (True, f"{HOSTILE} drain")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [[expire], [crash], [drain], [drain, stop], [drain, expire]])
 @pytest.mark.parametrize("age_ms", [0, 20 * 24 * HOUR_MS])
 def test_the_row_of_a_retired_service_dismisses_it(console, steps, age_ms):
@@ -240,6 +243,7 @@ def test_the_search_finds_an_instance_by_its_former_address(console):
     assert "It was at 10.0.0.7:81" in console.get("find", text="10.0.0.7:81").text
 
 
+@pytest.mark.slow
 def test_times_teams_and_read_limits_select_periods(console):
     for name in ("shop-web", "cart", "bank", "stray"):
         outage(console, name, HOUR_MS)
@@ -295,6 +299,7 @@ def test_a_bad_parameter_is_named(console, query, cause):
     assert (response.status_code, cause in response.json()["message"]) == (400, True), response.text
 
 
+@pytest.mark.slow
 def test_the_overview_has_a_row_for_each_service_with_an_outage_in_24_hours(console, monkeypatch):
     for name in ("old", "long"):
         console.register(name, lease_ttl_ms=100 * HOUR_MS)
@@ -315,6 +320,7 @@ def test_the_overview_has_a_row_for_each_service_with_an_outage_in_24_hours(cons
     assert not [tag for tag, attributes in page.found if tag == "img" and "onerror" in attributes]
 
 
+@pytest.mark.slow
 def test_the_overview_links_to_the_services_beyond_its_rows_and_the_list_has_pages(console, monkeypatch):
     monkeypatch.setattr(console_outages, "OVERVIEW_OUTAGES", 2)
     monkeypatch.setattr(console_outages, "PAGE_ROWS", 2)
@@ -329,6 +335,7 @@ def test_the_overview_links_to_the_services_beyond_its_rows_and_the_list_has_pag
     assert assert_command_exists(last)["latest"]
 
 
+@pytest.mark.slow
 def test_later_outages_that_have_ended_do_not_displace_an_ongoing_one(console, monkeypatch):
     monkeypatch.setattr(console_outages, "OVERVIEW_OUTAGES", 2)
     outage(console, "orders")
@@ -348,6 +355,7 @@ def test_later_outages_that_have_ended_do_not_displace_an_ongoing_one(console, m
     assert services(console.api, ongoing="true", latest="true") == ["c", "b", "a", "orders"]
 
 
+@pytest.mark.slow
 def test_the_pages_say_where_the_list_has_a_gap(console):
     console.register(status="down")
     console.get("outages")
@@ -379,6 +387,7 @@ def write_keys(console, *keys):
     console.api.post("/api/keys/transaction", {"operations": operations}, **ADMIN).raise_for_status()
 
 
+@pytest.mark.slow
 def test_the_link_from_a_service_hides_the_keys_of_others(console, monkeypatch):
     monkeypatch.setattr(search, "READS_MAX", 1)  # so that the database has to skip them
     console.register("Shop")

@@ -109,6 +109,7 @@ def test_other_nodes_and_checks_that_only_warn_cause_no_warning(host, protocol):
     assert reported(host.api) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("log_format", [formats.FAILURE_ORDER - 1, formats.FAILURE_ORDER])
 @pytest.mark.parametrize("failure", FAILURES)
 def test_only_later_registrations_count_also_after_a_snapshot(failure, log_format):
@@ -163,6 +164,7 @@ def test_a_check_that_fails_after_the_registration_is_not_reported(cluster, host
     assert (addresses(host.api), reported(host.api)) == ([], [])
 
 
+@pytest.mark.slow
 def test_the_findings_are_bounded(host):
     for number in range(hiding_nodes.FAILURES_MAX + 1):
         each = Host(host.api, f"10.0.1.{number}")

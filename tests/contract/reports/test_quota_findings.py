@@ -188,6 +188,7 @@ def test_the_limit_of_logical_instances_names_the_largest_services(monkeypatch):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("quota", "name", "right"), [("management_bytes", "large", "read"), ("apply_bytes", "secret-set", "admin")]
 )

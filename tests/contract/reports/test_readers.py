@@ -168,6 +168,7 @@ def test_a_poller_that_rotates_through_the_members_is_one_reader(clock):
     assert "n3 are missing" in found["warnings"][0]["text"]
 
 
+@pytest.mark.slow
 def test_read_limits_apply_to_the_viewer_and_to_the_reader(site, clock):
     orders, billing = limited_to(site, "orders"), limited_to(site, "billing")
     both = {"discovery_configs": [{"service_id": "orders"}, {"service_id": "billing"}]}
@@ -216,6 +217,7 @@ def test_a_full_table_keeps_its_bound_and_its_readers_and_says_so(site, clock, m
     assert (len(listed(site)), warning_codes(site)) == (1, [])
 
 
+@pytest.mark.slow
 def test_one_address_cannot_fill_the_table(site, clock):
     for number in range(20_000):
         site.api.app.state.deps.readers.record(request_from("192.0.2.1"), "consul", (str(number),))
@@ -223,6 +225,7 @@ def test_one_address_cannot_fill_the_table(site, clock):
     assert len(listed(site, "service=orders")) == 1
 
 
+@pytest.mark.slow
 def test_the_command_lists_readers_only_on_request_and_their_text_stays_text(site, clock):
     without_readers = site.run("listeners")
     poll(site, clock, HEALTH, [0, 90, 90], agent="<script>\x1b[2J")
@@ -237,6 +240,7 @@ def test_the_command_lists_readers_only_on_request_and_their_text_stays_text(sit
         assert text in page
 
 
+@pytest.mark.slow
 def test_pull_out_names_the_slowest_poller_and_consul_readers_without_passing(site, clock):
     without_readers = site.run(f"{PULL_OUT} --dry-run")
     assert without_readers == site.stdout

@@ -93,6 +93,7 @@ def test_a_bad_query_is_refused(query, cause):
     assert (response.status_code, cause in response.json()["message"]) == (400, True)
 
 
+@pytest.mark.slow
 @pytest.mark.needs("promtool")
 def test_any_service_id_is_one_valid_label():
     names = ['a"} 1\nup{b="', "back\\slash\\", "\\n", "zero\x00\r\t", "größe😀", "x" * 200]
@@ -209,6 +210,7 @@ def test_status_finds_the_one_serving_instance_of_a_large_service():
     assert unavailable(report_of(linked.api)) == ["orders"]
 
 
+@pytest.mark.slow
 def test_status_says_when_its_search_timed_out(monkeypatch):
     monkeypatch.setattr(service_health, "SEARCH_TIMEOUT_S", 0)
     linked = LinkedNode()
@@ -267,6 +269,7 @@ def test_a_scrape_yields_to_the_event_loop():
     assert asyncio.run(iterations()) > 6_000 // 500
 
 
+@pytest.mark.slow
 def test_the_page_of_a_lost_service_says_so_at_the_top():
     console = Console()
     for name in (HOSTILE, "orders-2"):

@@ -138,6 +138,7 @@ def test_a_full_share_responds_like_a_full_quota_and_names_the_team(site, name):
     assert is_applied(send(site, *GROWING_WRITES[name]))
 
 
+@pytest.mark.slow
 def test_above_a_lowered_share_all_that_does_not_grow_passes_and_nothing_is_evicted(site):
     site.run("team set shop --share 50%")
     register(site, "cart", "a", "b", metadata={"text": "long"})
@@ -207,6 +208,7 @@ def test_a_new_status_passes_a_full_share_in_every_protocol(site, before):
     assert is_applied(send(site, "PUT", "/eureka/apps/CART/e/status?value=OUT_OF_SERVICE"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("override", [None, "OUT_OF_SERVICE", "DOWN"])
 @pytest.mark.parametrize("before", ["UP", "DOWN", "OUT_OF_SERVICE"])
 def test_a_eureka_client_reports_any_status_above_a_lowered_share(site, before, override):
@@ -398,6 +400,7 @@ def test_a_backup_holds_the_teams(site):
 # Permissions
 
 
+@pytest.mark.slow
 def test_only_an_admin_changes_teams(site):
     use_token(site, "operate")
     site.run(f"{SHOP} --share 100%", 4)
@@ -408,6 +411,7 @@ def test_only_an_admin_changes_teams(site):
     assert "shop" not in site.run("export")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limit", "expected"),
     [
@@ -481,6 +485,7 @@ def test_lists_descriptions_and_metrics_name_the_owner(site):
     assert "team" not in send(site, "GET", "/metrics/services").text
 
 
+@pytest.mark.slow
 def test_the_console_shows_the_owner_and_filters_by_it():
     console = Console()
     console.register("cart"), console.register("pay")
@@ -514,6 +519,7 @@ def test_apply_creates_changes_exports_and_prunes_teams(site):
     assert list(site.node.registry.teams.by_name) == ["-", "shop"]
 
 
+@pytest.mark.slow
 def test_apply_moves_names_between_teams_and_refuses_an_overlap(site):
     apply(site, teams=[{"name": "a", "services": ["a"]}, {"name": "b", "services": ["b"]}])
     assert "2 updated" in apply(site, teams=[{"name": "a", "services": ["b"]}, {"name": "b", "services": ["a"]}])
@@ -522,6 +528,7 @@ def test_apply_moves_names_between_teams_and_refuses_an_overlap(site):
     assert "teams[0].share" in apply(site, code=2, teams=[{"name": "a", "services": ["a"], "share": "10"}])
 
 
+@pytest.mark.slow
 def test_the_shares_that_an_apply_defines_decide_on_its_other_objects(site):
     keys = [{"key": f"pay/{number}", "value": ""} for number in range(3)]
     for flags in ("--dry-run", ""):
@@ -536,6 +543,7 @@ def test_the_shares_that_an_apply_defines_decide_on_its_other_objects(site):
 UNOWNED_FULL = "the share of the names without a team (10%) is at"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unowned_share", ["10%", "100%", "none"])
 @pytest.mark.parametrize("command", ["team set", "apply", "apply --dry-run"])
 @pytest.mark.parametrize(
@@ -564,6 +572,7 @@ def test_giving_names_back_warns_of_the_unowned_share(site, services, keys, give
     assert "share of" not in site.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("heirs", "keeps_keys", "warns"),
     [([], True, True), ([], False, False), ([{"name": "bill", "keys": ["pay/"]}], True, False)],
@@ -576,6 +585,7 @@ def test_pruning_a_team_warns_if_its_keys_then_fill_the_unowned_share(site, heir
     assert (UNOWNED_FULL in printed, bool(findings(site))) == (warns, warns)
 
 
+@pytest.mark.slow
 def test_apply_needs_admin_only_to_change_a_team(site):
     team = {"name": "pay", "services": ["pay"], "share": "10%"}
     apply(site, teams=[team])

@@ -256,6 +256,7 @@ def test_the_python_client_sees_a_canary_without_a_share():
         assert ips(client.lookup("orders", rule="canary")) == {STABLE_1, STABLE_2}
 
 
+@pytest.mark.slow
 def test_a_lookup_of_one_instance_follows_the_share():
     linked = orders()
 

@@ -65,6 +65,7 @@ def test_a_mistyped_name_fails(site, command, target):
     assert served(site) == ["a", "b"]
 
 
+@pytest.mark.slow
 def test_a_target_is_known_while_it_has_an_instance_or_a_pull_out(site):
     site.run("bring-back orders a --reason r")
     site.run("pull-out orders c --reason r --no-strict")
@@ -97,6 +98,7 @@ def test_the_api_only_warns_by_default(site):
 # Several authors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", TARGETS)
 @pytest.mark.parametrize("limit", ["", "--for 1m"])
 def test_a_script_leaves_the_pull_out_of_an_operator(site, target, limit):
@@ -141,6 +143,7 @@ def test_the_authors_of_one_target_are_bounded(site, monkeypatch):
     assert authors(site) == ["one", "two"]
 
 
+@pytest.mark.slow
 def test_an_old_log_has_one_pull_out_for_a_target(site):
     site.use_log_format(formats.PULL_OUTS_BY_AUTHOR - 1)
     register(site)

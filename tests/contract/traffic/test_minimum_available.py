@@ -148,6 +148,7 @@ def assert_counts(site, count, drained="first"):
         assert drained not in site.lookup("web")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("others", "count"),
     [
@@ -178,6 +179,7 @@ def canary(site):
     return site
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("percent", "count"), [(0, 1), (1, 3)])
 def test_a_canary_counts_only_with_a_share(canary, percent, count):
     canary.run(f"canary set web next {percent} --reason r")
@@ -185,18 +187,21 @@ def test_a_canary_counts_only_with_a_share(canary, percent, count):
     assert_counts(canary, count)
 
 
+@pytest.mark.slow
 def test_a_canary_without_a_share_neither_stands_in_for_its_service_nor_blocks_its_own_drain(canary):
     canary.run("canary set web next 0 --reason r")
     canary.refused("pull-out web --group stable --reason r --min-available 1", code=1)
     canary.run("pull-out web n3 --reason r --min-available 3")
 
 
+@pytest.mark.slow
 def test_a_group_without_a_weight_counts_while_it_gets_the_requests(canary):
     canary.run("canary set web next 0 --reason r")
     canary.run("pull-out web --group stable --reason r")
     assert_counts(canary, 1, drained="n3")
 
 
+@pytest.mark.slow
 def test_wait_counts_a_named_group_at_any_share(canary):
     canary.run("canary set web next 0 --reason r")
     assert canary.run("wait web --group NEXT --count 2") == "2 instances of web in group NEXT up\n"
@@ -223,6 +228,7 @@ def test_wait_does_not_count_held_instances(site, silent):
     site.run("wait web")
 
 
+@pytest.mark.slow
 def test_a_canary_without_a_share_does_not_count_while_held_instances_get_the_requests(site):
     stable = [at(f"silent-{number}", number + 1, group_id="stable", lease_ttl_ms=20_000) for number in range(60)]
     site.post("registry/register", instances=[*stable, at("n1", 81, group_id="next"), at("n2", 82, group_id="next")])

@@ -261,6 +261,7 @@ def test_a_large_service_is_encoded_in_turns(monkeypatch: pytest.MonkeyPatch) ->
     assert answers() == whole
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(25), suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(HOSTILE, min_size=4, max_size=8))
 def test_no_instance_spoils_the_answer_for_prometheus(hostile: list[dict[str, Any]]) -> None:

@@ -191,6 +191,7 @@ async def test_an_endpoint_stays_in_its_locality_and_has_the_weight_that_envoy_g
                 )
 
 
+@pytest.mark.slow
 async def test_other_types_get_one_empty_response_and_a_finding(site):
     stream = site.stream("envoy")
     for number in range(streams.TYPES_MAX - len(streams.SERVED_TYPES)):
@@ -202,6 +203,7 @@ async def test_other_types_get_one_empty_response_and_a_finding(site):
     assert (await stream.status())[0] == "RESOURCE_EXHAUSTED"
 
 
+@pytest.mark.slow
 async def test_go_gets_the_endpoints_of_its_listener_and_again_when_it_requests_them(site):
     await site.register(instance(1))
     other, go = site.stream(), site.stream("gRPC Go")
@@ -417,6 +419,7 @@ async def test_a_token_may_come_in_the_node_metadata(unstarted, monkeypatch):
     assert await late.follow("a") == []
 
 
+@pytest.mark.slow
 async def test_a_stream_needs_the_read_permission_for_as_long_as_it_lasts(unstarted):
     site = unstarted
     await site.start(access=AccessSettings(mode="enforce"))
@@ -492,6 +495,7 @@ async def test_the_wildcard_of_ipv4_serves_no_client_of_ipv6(unstarted):
 # Limits
 
 
+@pytest.mark.slow
 async def test_bad_requests_are_refused_with_the_reason(site):
     for type_url, names, code, reason in (
         ("", ["orders"], "INVALID_ARGUMENT", "the type '' must have"),
@@ -511,6 +515,7 @@ async def test_bad_requests_are_refused_with_the_reason(site):
     await until_async(lambda: site.process.report.streams == 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "limit", "title"),
     [

@@ -53,6 +53,7 @@ def test_the_defaults_of_the_state_are_those_of_the_settings():
     assert {QUOTA, "quota_keys", "protection", "operation_log_rows", "key_versions_bytes"} <= DEFAULT_SETTINGS.keys()
 
 
+@pytest.mark.slow
 def test_a_start_stores_only_the_settings_that_are_set(tmp_path):
     every = {key: False if value is True else value + 1 for key, value in DEFAULT_SETTINGS.items()}
 

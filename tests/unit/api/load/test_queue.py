@@ -540,6 +540,7 @@ def test_a_client_is_not_charged_for_the_time_in_which_the_process_was_stopped()
     play(story)
 
 
+@pytest.mark.slow
 def test_a_long_backlog_costs_a_few_wakeups_per_step_and_does_not_delay_a_probe():
     async def story(scene):
         with patch.object(scene.loop, "call_soon", wraps=scene.loop.call_soon) as call_soon:

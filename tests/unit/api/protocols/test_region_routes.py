@@ -44,6 +44,7 @@ def test_the_export_needs_an_export_token_in_every_mode_and_has_only_its_service
     assert eu.send("POST", "/api/regions/export", {"name": "us", "all": True}, headers=headers).status_code == 403
 
 
+@pytest.mark.slow
 def test_a_cursor_that_does_not_fit_gets_409_and_a_lagging_node_catches_up_first(world):
     eu = world.region("eu", "n1", "n2")
     headers = bearer(world.invitation(eu, world.region("us")))
@@ -65,6 +66,7 @@ def test_a_cursor_that_does_not_fit_gets_409_and_a_lagging_node_catches_up_first
     assert eu.get("/api/export", headers=headers).status_code == 503
 
 
+@pytest.mark.slow
 def test_whole_exports_are_frozen_sliced_and_limited(world):
     eu = world.region("eu")
     for name in ("us", "ap", "af"):
@@ -113,6 +115,7 @@ def test_an_export_is_refused(world, body, status, text):
     assert [token.right for token in eu.node.registry.tokens] == ["read"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "text"), [("", "has no region name"), ("EU West", "must be 1 to 63 letters")])
 def test_a_cluster_without_a_usable_region_name_cannot_be_linked(world, name, text):
     eu, us = world.region("eu"), world.region(name)
@@ -170,6 +173,7 @@ def test_a_refused_import_names_the_local_id_that_it_would_reserve(world, servic
     assert named in error_of(us.send("POST", "/api/regions/import", world.invitation(eu, us)))
 
 
+@pytest.mark.slow
 def test_one_working_url_is_enough_for_an_import(world):
     eu, us = world.region("eu", "n1", "n2"), world.region("us")
 

@@ -285,6 +285,7 @@ async def test_a_header_with_an_unknown_format_counts_as_damage(member, offset):
     assert (member.directory / disk.PREVIOUS_FILE_NAME).exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "statement",
     ["DELETE FROM sqlite_master", "UPDATE sqlite_master SET name = CAST(name AS BLOB) WHERE name = 'horizons'"],

@@ -96,6 +96,7 @@ async def test_ever_new_service_ids_stay_within_the_size_too(member, length):
     assert (await member.page("job-0-0".ljust(length, "x"))).complete_since_ms > 0
 
 
+@pytest.mark.slow
 async def test_events_expire_after_30_days_but_not_by_a_wrong_clock(member, monkeypatch):
     await outage(member, "old")
     apply(

@@ -145,6 +145,7 @@ def test_clients_that_send_back_to_back_share_one_command(clients):
     assert fleet.commits <= 55
 
 
+@pytest.mark.slow
 def test_busy_nodes_propose_at_the_same_moments_and_linger_for_each_other():
     async def node(fleet, start_s):
         await asyncio.sleep(start_s)

@@ -160,6 +160,7 @@ def test_the_rest_never_goes_to_a_group_that_was_rolled_back(rule, step, since) 
     assert {each for each in orders.out() if "v2" in each} == {f"v2@{zone}" for zone in zones}
 
 
+@pytest.mark.slow
 def test_the_rest_goes_to_a_group_that_only_has_no_share_or_was_brought_back() -> None:
     orders = Orders(v1="a", v2="a", v3="a", v4="a")
     orders.do("weigh v1=8 v2=1 v3=1", "set v2 0", "rollback v3")
@@ -181,6 +182,7 @@ def test_a_change_is_refused_if_only_rolled_back_groups_could_take_the_rest(step
     assert (orders.shares(), orders.listed()) == ({"v2": 100}, {"v2"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [["set V2 10"], ["weigh v1=9 v2=1"], ["set v2 10 stage", "release"], ["undo"]])
 def test_a_group_returns_in_all_its_zones_on_request(steps) -> None:
     orders = Orders(v1="ab", v2="ab")
@@ -206,6 +208,7 @@ def test_a_group_that_is_resumed_in_one_zone_stays_out_of_the_others(rule) -> No
     assert (orders.shares(), orders.out()) == ({"v1": 50, "v2": 50}, {"v2@b"})
 
 
+@pytest.mark.slow
 def test_another_rule_does_not_end_a_rollback_in_passing() -> None:
     orders = Orders("colors", v1="a", v2="a", v3="a")
     orders.do("weigh v1=2 v2=1 v3=1", "weigh v1=1 v2=2 v3=1 stage", "rollback v2 rule:canary")
@@ -217,6 +220,7 @@ def test_another_rule_does_not_end_a_rollback_in_passing() -> None:
     assert [each["code"] for each in effect["warnings"]] == ["still-out"]
 
 
+@pytest.mark.slow
 def test_undoing_another_change_leaves_a_rolled_back_group_out() -> None:
     orders = Orders(v1="a", v2="a")
     orders.do("set v2 10")
@@ -227,6 +231,7 @@ def test_undoing_another_change_leaves_a_rolled_back_group_out() -> None:
     assert "artemis canary set orders v1 100" in orders.refusal("undo")
 
 
+@pytest.mark.slow
 def test_deleting_the_rule_keeps_a_rolled_back_group_out_of_its_new_zone() -> None:
     orders = Orders(v1="a", v2="a")
     orders.do("set v2 10", "rollback v2")
@@ -235,6 +240,7 @@ def test_deleting_the_rule_keeps_a_rolled_back_group_out_of_its_new_zone() -> No
     assert orders.listed() == {"v1"}
 
 
+@pytest.mark.slow
 def test_a_group_can_be_rolled_back_without_the_canary_rule_but_not_through_a_mistyped_one() -> None:
     orders = Orders(v1="a", v2="a")
     assert "no route rule named 'canry'" in orders.refusal("rollback v2 rule:canry")
@@ -261,6 +267,7 @@ def with_staged_weights():
     return orders
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", ["set v2 20", "set v2 10", "set v2 0 stage", "weigh v1=1 v2=3 v3=0", "promote v2"])
 def test_discarding_staged_weights_takes_force(step) -> None:
     orders = with_staged_weights()
@@ -285,6 +292,7 @@ def test_repeating_the_staged_weights_discards_nothing(step) -> None:
 # Promotion
 
 
+@pytest.mark.slow
 @RULES
 def test_a_promotion_keeps_the_rule_and_ends_only_the_rollbacks_of_groups_without_instances(rule) -> None:
     orders = Orders(rule, v1="ab", v2="ab", v3="ab", v4="ab")
@@ -332,6 +340,7 @@ def test_requests_go_to_a_release_without_a_history_only_if_no_other_runs() -> N
     assert orders.shares() == {"v3": 100}
 
 
+@pytest.mark.slow
 def test_a_forgotten_rollback_does_not_return_with_the_next_one() -> None:
     orders = Orders(v1="a", v2="a", v3="a")
     orders.do("promote v1", "set v2 10", "rollback v2")

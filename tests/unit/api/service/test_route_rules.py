@@ -55,6 +55,7 @@ def test_a_share_holds_for_the_service_however_its_groups_are_spread_over_zones(
     assert served_shares(lab) == {"stable": 90, "next": 10}
 
 
+@pytest.mark.slow
 def test_a_canary_that_has_not_started_gets_its_share_when_it_does() -> None:
     lab = lab_of(stable="a")
     assert "is in group 'next'" in lab.refusal("rules/set", **RULE, canary=canary(10), strict=True)
@@ -72,6 +73,7 @@ def reported_shares(lab):
     return shares
 
 
+@pytest.mark.slow
 def test_a_canary_keeps_its_share_when_groups_gain_and_lose_zones() -> None:
     lab = lab_of(stable="ab", next="a")
     lab.change("pull-out", zone={"service_id": "orders", "zone_id": "b"})
@@ -118,6 +120,7 @@ def test_the_canary_rule_can_exclude_zones_but_not_weigh_them() -> None:
     assert [each["code"] for each in effect["warnings"]] == ["pooled"]
 
 
+@pytest.mark.slow
 def test_the_history_of_a_canary_shows_shares() -> None:
     lab = lab_of(stable="abc", next="abc", old="a")
     lab.change("rules/set", **RULE, groups=groups(stable=3, old=1))
@@ -145,6 +148,7 @@ def test_staged_weights_change_nothing_until_their_release() -> None:
     assert lab.change("rules/rollback", **RULE)["summary"] == "stable 75% -> 100%, next 25% -> 0%"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("percent", [10, 100])
 def test_a_rollback_hides_the_canary_until_it_gets_a_weight_again(percent) -> None:
     lab = lab_of(stable="ab", next="ab")
@@ -169,6 +173,7 @@ def test_a_rollback_to_instances_that_are_down_needs_confirmation() -> None:
     assert (effect["needs_confirmation"], effect["warnings"][0]["code"]) == (True, "none-available")
 
 
+@pytest.mark.slow
 def test_a_rollback_without_a_group_restores_the_previous_weights() -> None:
     lab = lab_of(stable="a", next="a")
     lab.change("rules/set", **RULE, canary=canary(10))

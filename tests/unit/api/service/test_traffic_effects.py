@@ -78,6 +78,7 @@ def test_instances_that_a_discovery_filter_hides_are_not_available() -> None:
     assert_loses_the_last(lab.change("pull-out", **V1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", list(COVERING_V2)[1:])
 def test_a_bring_back_names_the_pull_out_that_keeps_an_instance_out(name) -> None:
     lab = vault()
@@ -113,6 +114,7 @@ def test_a_repeated_change_says_that_it_changed_nothing_but_a_retry_reports_the_
         assert (effect["summary"], effect["warnings"][0]["code"]) == ("0 of 2 instances of vault", code)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("url", "typed"),
     [
@@ -186,6 +188,7 @@ def test_a_stale_dry_run_needs_no_leader() -> None:
     assert succeeded(response)["summary"] == "1 of 2 instances of vault"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("first", "second", "text"),
     [

@@ -125,6 +125,7 @@ def test_whoever_knows_the_former_cluster_reads_anew() -> None:
     assert former.registry.lease(lease_id) is None
 
 
+@pytest.mark.slow
 def test_leases_begin_with_their_full_ttl_and_protection_does_not_hold_them() -> None:
     former = busy(instances=1_000)
     assert former.registry.protection_settings == ProtectionSettings()
@@ -287,6 +288,7 @@ async def _saved(scene: Scene, *, fails: bool) -> bool:
 # -- the command ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_damaged_file_is_refused_by_inspect_and_restore(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     data = saved(busy().registry)
     file, home = tmp_path / "x.backup", tmp_path / "home"

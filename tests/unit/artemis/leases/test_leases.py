@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+import pytest
+
 from artemis.catalog.commands import Renew
 from artemis.leases.table import DEADLINE_MS_MAX, LEASE_STAMP_ERROR_MS, HeldLeases, LeaseTable, LeaseTerm
 from artemis.model import Record, key_of
@@ -86,6 +88,7 @@ def test_a_renewal_does_not_touch_the_queue() -> None:
     assert queue_length(table) == 0
 
 
+@pytest.mark.slow
 def test_registrations_without_end_do_not_grow_the_queue_without_end() -> None:
     table = LeaseTable()
     for lease_id in range(20_000):

@@ -200,6 +200,7 @@ def test_room_is_taken_only_from_the_teams_that_have_most(demands, room):
         assert shares[team] == demand or max(shares.values()) - 1 <= shares[team] < demand
 
 
+@pytest.mark.slow
 def test_no_entry_visits_the_instances_that_do_not_serve():
     def work(count):
         replica = half_drained()

@@ -165,7 +165,7 @@ def test_a_policy_is_refused(us, monkeypatch, service_id, regions, min_up, reaso
     assert [policy.regions for policy in us.registry.failover.policies.values()] == [("ap",)]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("services", [1, 700])
 def test_a_large_failover_takes_several_entries_and_survives_a_snapshot(us, services) -> None:
     remote = [instance(f"s{number % services}", f"i{number}") for number in range(700)]

@@ -79,6 +79,7 @@ async def test_a_replaced_certificate_is_noticed_in_time_although_tickets_are_re
     assert [await probe(server.target, 0) for _ in range(2)] == [EXPIRED] * 2
 
 
+@pytest.mark.slow
 async def test_full_handshakes_are_spread_over_time(probe, clock, server):
     for clock.monotonic in (0, FULL_HANDSHAKE_S / 2):
         assert [await probe(server.target, check_id) for check_id in range(8)] == [PASS] * 8
@@ -158,6 +159,7 @@ async def test_a_server_that_aborts_resumed_handshakes_passes_and_is_not_asked_a
     assert [size > offers[0] for size in offers] == [False, True, False, False, False]
 
 
+@pytest.mark.slow
 async def test_the_cache_is_bounded(prober, probe, server, monkeypatch):
     for check_id in (*range(10), *range(10)):
         await probe(server.target, check_id)

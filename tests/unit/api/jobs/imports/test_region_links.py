@@ -79,6 +79,7 @@ def test_a_change_is_listed_within_two_round_trips_and_100_ms(world, round_trip_
         world.until(lambda: len(us.ids("orders@eu")) > number, seconds=worst_s + 0.005, step_s=0.01)  # noqa: B023
 
 
+@pytest.mark.slow
 def test_an_idle_link_costs_one_request_and_one_entry_in_two_seconds(world):
     eu, us = world.region("eu"), world.region("us", "n1", "n2", "n3")
     world.link(eu, us, "stock")
@@ -113,6 +114,7 @@ def test_each_change_is_applied_once_and_in_order_while_members_and_responses_ar
     assert len(pollers) > 1
 
 
+@pytest.mark.slow
 def test_another_member_takes_over_within_ten_seconds_and_the_first_one_stops(world):
     eu, us = world.region("eu"), world.region("us", "n1", "n2", "n3")
     world.link(eu, us)
@@ -239,6 +241,7 @@ def test_a_large_entry_comes_in_bounded_pages(world):
     assert not us.jobs["n1"].followers["eu"].errors
 
 
+@pytest.mark.slow
 def test_an_instance_above_the_importers_quota_counts_as_deleted(world):
     eu, us = world.region("eu"), world.region("us")
     world.loop.run_until_complete(eu.node.propose(SetQuota(Quota(instance_bytes=1 << 20)), timeout_ms=1_000))

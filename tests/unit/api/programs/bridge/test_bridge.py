@@ -138,6 +138,7 @@ async def test_a_copy_yields_to_a_eureka_client_and_leaves_it_no_status(world):
     assert (row["port"], row["gets_traffic"], MARKER in row["metadata"]) == (2, True, False)
 
 
+@pytest.mark.slow
 @bridged(*BOTH)
 async def test_a_copy_without_its_metadata_is_neither_copied_back_nor_rewritten_for_ever(world):
     world.old.drops_metadata = True
@@ -150,6 +151,7 @@ async def test_a_copy_without_its_metadata_is_neither_copied_back_nor_rewritten_
     await world.agree({"web/old": 1})
 
 
+@pytest.mark.slow
 @bridged(*BOTH)
 async def test_two_bridges_do_not_keep_each_others_copies_alive(world):
     await pair(world)
@@ -191,6 +193,7 @@ async def test_what_is_down_drained_or_without_a_share_gets_no_traffic_on_the_ot
     await until_async(lambda: any("drain it there" in line for line in bridge.status.describe()))
 
 
+@pytest.mark.slow
 @bridged(*BOTH)
 async def test_an_instance_that_leaves_while_hidden_can_move_back(world):
     await pair(world)
@@ -245,6 +248,7 @@ async def test_a_blind_bridge_only_renews(world):
     assert await world.listed() == {"web/old": 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 @bridged(*BOTH)
 async def test_an_empty_or_restarted_registry_is_not_believed_until_it_has_settled(world, restarts):
@@ -321,6 +325,7 @@ async def test_copies_at_the_old_registry_are_renewed_while_artemis_is_down(worl
         await world.stop()
 
 
+@pytest.mark.slow
 @bridged(*BOTH)
 async def test_a_restart_or_takeover_changes_nothing_and_a_dead_bridge_leaves_nothing(world):
     first = await pair(world)
@@ -341,6 +346,7 @@ async def test_a_restart_or_takeover_changes_nothing_and_a_dead_bridge_leaves_no
     assert await world.listed() == {"web/new": 2}
 
 
+@pytest.mark.slow
 @bridged(MockEureka)
 async def test_bridges_for_other_services_neither_wait_for_nor_disturb_each_other(world):
     for service in "a", "b":
@@ -505,6 +511,7 @@ async def test_an_instance_without_a_lease_is_no_copy_of_ours_although_it_has_th
     assert list(await world.listed()) == ["web/far"]
 
 
+@pytest.mark.slow
 @bridged(MockRust)
 async def test_the_rust_server_has_one_copy_although_the_zone_is_part_of_its_keys(world):
     own = {"region_id": "lab", "zone_id": "z", "service_id": "Web", "instance_id": "old", "port": 1, "status": "up"}

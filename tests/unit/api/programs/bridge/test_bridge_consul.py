@@ -110,6 +110,7 @@ def test_a_catalog_beyond_its_bounds_fails_the_listing(bound, monkeypatch):
         Consul(**{name: [row(name)] for name in "abc"}).fetch()
 
 
+@pytest.mark.slow
 def test_only_changed_services_are_read_and_probes_are_paced():
     consul = Consul(**{f"s{number}": [row(f"s{number}")] for number in range(250)})
     assert len(consul.fetch().originals) == 250

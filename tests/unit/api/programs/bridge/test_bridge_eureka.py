@@ -52,6 +52,7 @@ async def test_each_version_of_a_copy_wins_over_the_former_even_after_a_takeover
     assert (await world.bridge().check()).originals == {}
 
 
+@pytest.mark.slow
 @bridged(MockEureka)
 async def test_a_peer_that_has_missed_a_change_is_reported_and_repaired(world):
     peer, options = await copied_to_both(world)
@@ -76,6 +77,7 @@ async def test_check_waits_for_the_cache_before_it_passes(world):
     assert (report.can_switch_off, len(report.originals)) == (False, 5)
 
 
+@pytest.mark.slow
 @bridged(MockEureka)
 async def test_clean_removes_the_copies_that_the_cache_does_not_list_yet(world):
     world.old.is_cached = True

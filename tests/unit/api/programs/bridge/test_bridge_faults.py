@@ -102,6 +102,7 @@ def test_a_huge_or_endless_response_costs_bounded_time_and_memory(response, mess
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 @bridged(MockEureka, MockJava)
 async def test_very_many_tiny_values_are_refused_and_a_few_are_skipped(world):
     async def fetch(instances):
@@ -170,6 +171,7 @@ def test_check_says_what_still_registers_and_exits_with_0_when_nothing_does(comm
     assert command(*arguments, "--check")[0] == 3
 
 
+@pytest.mark.slow
 def test_credentials_are_sent_and_never_shown(command, tmp_path):
     sent = []
 

@@ -144,6 +144,7 @@ def test_a_lone_star_is_all_keys_and_services_have_their_own_way(site):
 # Names in use
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("log_format", [PREVIOUS_FORMAT, LOG_FORMAT])
 @pytest.mark.parametrize(("line", "name"), CREATIONS.items())
 def test_only_force_or_a_retry_replaces_a_secret(site, line, name, log_format):
@@ -215,6 +216,7 @@ def test_a_new_issuer_takes_over_the_tokens_of_a_removed_one_only_with_force(sit
 # Deletions
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "line", ["token delete ci", "issuer remove corp", "region unexport us", "region remove eu", "team delete shop"]
 )

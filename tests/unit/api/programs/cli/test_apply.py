@@ -66,6 +66,7 @@ def test_all_kinds_take_effect_in_one_entry_and_only_once(site):
     site.assert_matches("-f team --set team --prune")
 
 
+@pytest.mark.slow
 def test_the_samples_apply(site):
     assert "9 created" in site.run(f"apply -f {shlex.quote(str(SAMPLES))}")
     assert site.shares("orders-payments") == {"stable": 90, "next": 10}
@@ -73,6 +74,7 @@ def test_the_samples_apply(site):
     site.assert_matches(f"-f {shlex.quote(str(SAMPLES))} --prune")
 
 
+@pytest.mark.slow
 def test_the_difference_shows_each_field(site):
     before = {"instances": [instance(zone_id="a"), instance("old")], "rules": [rule(default=90, next=10)]}
     write(TEAM, set="team", **before, keys=[{"key": "conf", "value": "a=1\nb=2\n"}])
@@ -105,6 +107,7 @@ def test_the_difference_shows_each_field(site):
     site.assert_matches("-f team --prune")
 
 
+@pytest.mark.slow
 def test_verdicts_and_drains_outlast_an_apply(site):
     write(TEAM, instances=[instance(checks=[TTL_CHECK]), instance("drained")])
     site.run("apply -f team")
@@ -164,6 +167,7 @@ def test_an_apply_gives_no_share_to_a_group_that_another_rule_has_rolled_back(si
     assert list(site.lookup("db")) == ["db-1"]
 
 
+@pytest.mark.slow
 def test_a_prune_keeps_a_rolled_back_group_out_of_its_new_zone(site):
     roll_back_next(site, stable=90, next=10)
     write(TEAM, instances=ALL_KINDS["instances"], rules=[rule(stable=80, next=0)])
@@ -174,6 +178,7 @@ def test_a_prune_keeps_a_rolled_back_group_out_of_its_new_zone(site):
     assert list(site.lookup("db")) == ["db-1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("percent", "option"), [(20, "--force"), (0, "")])
 def test_an_apply_discards_staged_weights_only_with_force_or_for_a_drain(site, percent, option):
     write(TEAM, instances=ALL_KINDS["instances"], rules=[rule(stable=90, next=10)])
@@ -189,6 +194,7 @@ def test_an_apply_discards_staged_weights_only_with_force_or_for_a_drain(site, p
     assert site.shares("db") == {"stable": 100 - percent, "next": percent}
 
 
+@pytest.mark.slow
 def test_a_rollback_outlasts_the_deletion_of_its_rule_and_an_apply(site):
     roll_back_next(site, stable=90, next=10)
     site.post("rules/delete", service_id="db", rule="canary", **ANN)
@@ -242,6 +248,7 @@ def test_a_canary_may_come_before_its_instances(site):
 # What the cluster refuses
 
 
+@pytest.mark.slow
 def test_all_that_the_cluster_refuses_is_reported_with_its_line(site):
     session = site.post("sessions/create", name="app")["session"]["id"]
     site.post("keys/put", key="held", value="", session=session)
@@ -351,6 +358,7 @@ def test_a_token_for_keys_applies_only_keys(site):
 # Pruning
 
 
+@pytest.mark.slow
 def test_prune_deletes_what_the_set_has_created(site):
     site.add(at("eu", "db", 7))
     write(TEAM, set="team", **ALL_KINDS)
@@ -376,6 +384,7 @@ def test_prune_keeps_what_existed_before_or_belongs_to_another_set(site):
     assert sorted(site.lookup("db")) == ["equal", "kept", "shared", "updated"]
 
 
+@pytest.mark.slow
 def test_prune_keeps_what_someone_has_replaced(site):
     write(TEAM, set="team", **ALL_KINDS)
     site.run("apply -f team")
@@ -406,6 +415,7 @@ def test_an_object_stays_in_its_set_when_the_files_follow_a_manual_change(site):
     assert list(site.keys()) == ["b"]
 
 
+@pytest.mark.slow
 def test_only_adoption_moves_an_object_to_another_set(site):
     write(Path("other"), instances=[instance(), instance("b")])
     site.run("apply -f other")
@@ -441,6 +451,7 @@ def test_the_wrong_directory_prunes_nothing(site):
     assert site.node.registry.part(ownership.Ownership).size_bytes == 0
 
 
+@pytest.mark.slow
 def test_a_restored_backup_knows_its_sets(site):
     write(TEAM, set="team", **ALL_KINDS)
     site.run("apply -f team")
@@ -500,6 +511,7 @@ def test_an_error_in_a_later_transaction_names_its_definition(site, monkeypatch)
     assert "keys[9]: key k9 belongs to the set 'other'" in site.run("apply -f team", code=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "code", "text"),
     [("no leader", 3, "2 changes had been made; run"), ("cut off", 5, "and more may have been"), ("Ctrl-C", 5, "more")],
@@ -656,6 +668,7 @@ def test_the_secrets_of_checks_never_leave_the_cluster(new_site, monkeypatch):
     assert stored_checks(empty) == [original]
 
 
+@pytest.mark.slow
 def test_a_key_from_the_environment_is_not_printed(site, monkeypatch):
     write(TEAM, keys=[{"key": "password", "value": {"env": "DB_PASSWORD"}}])
     monkeypatch.setenv("DB_PASSWORD", "")

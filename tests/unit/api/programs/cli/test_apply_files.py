@@ -253,6 +253,7 @@ def test_the_published_schema_is_fresh_and_agrees_with_the_command():
     assert len(list(validator.iter_errors(broken))) == 4
 
 
+@pytest.mark.slow
 def test_the_guide_shows_what_happens(monkeypatch, capsys):
     blocks = re.findall(r"```(\w*)\n(.*?)```", (ROOT / "docs" / "apply.md").read_text(), re.S)
     (_, definitions), (_, session), (_, error) = blocks[:3]

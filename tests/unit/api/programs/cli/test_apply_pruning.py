@@ -155,6 +155,7 @@ def test_a_doubtful_prune_requires_yes(site, monkeypatch, mishap):
     site.run(command)  # there is nothing left to delete
 
 
+@pytest.mark.slow
 def test_yes_does_not_prune_with_empty_or_unrelated_files(site):
     write(TEAM, keys=keys("team/a", "team/b"))
     site.run("apply -f team")
@@ -166,6 +167,7 @@ def test_yes_does_not_prune_with_empty_or_unrelated_files(site):
     assert "may have lost its content" in site.refused("apply -f team --set team --prune --yes")
 
 
+@pytest.mark.slow
 def test_an_ordinary_prune_and_prune_all_need_no_yes(site):
     write(TEAM, "name.json", set="team")
     write(TEAM, keys=keys(*range(6)))

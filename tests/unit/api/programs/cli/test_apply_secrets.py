@@ -233,6 +233,7 @@ def test_a_value_of_unknown_origin_is_not_shown(site, apply_with_variables, unre
     assert_replacing_shows_no_secret(site)
 
 
+@pytest.mark.slow
 def test_the_first_apply_after_an_upgrade_records_the_variables(site, apply_with_variables, unrecorded):
     write_secrets()
     apply_with_variables()

@@ -57,6 +57,7 @@ def test_a_shared_object_is_pruned_by_the_last_set_that_drops_it(site, order):
     assert (part.size_bytes, part.notes_bytes) == (0, 0)
 
 
+@pytest.mark.slow
 def test_both_sets_are_told_and_the_heir_may_change_the_object(site):
     apply(site, "a", **KEY)
     assert "key db/limit: the set 'a' defines it too, and owns it" in apply(site, "b", **KEY)
@@ -65,6 +66,7 @@ def test_both_sets_are_told_and_the_heir_may_change_the_object(site):
     assert "1 updated" in apply(site, "b", keys=[{"key": "db/limit", "value": "60"}])
 
 
+@pytest.mark.slow
 def test_an_object_that_existed_before_is_shared_with_the_set_that_adopts_it(site):
     site.post("keys/put", key="db/limit", value="NTA=")
     apply(site, "a", **KEY)
@@ -110,6 +112,7 @@ def test_what_sets_share_has_a_quota(site, monkeypatch):
     assert "1 deleted" in apply(site, "a", "--prune-all")
 
 
+@pytest.mark.slow
 def test_the_changes_of_an_apply_are_one_transaction_however_much_it_shares(site, monkeypatch):
     keys = [{"key": f"k{number}", "value": ""} for number in range(10)]
     apply(site, "a", keys=keys)

@@ -76,6 +76,7 @@ def test_a_joiner_or_selector_that_affects_nothing_is_escaped(text):
         assert "\\u" in view
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(150))
 @given(ANY_TEXT)
 def test_only_control_characters_need_base64_and_every_export_reads_back(text):

@@ -129,6 +129,7 @@ def test_a_node_sends_the_summary_of_its_backup():
     assert summary == backup.summarize(found.label, found.registry)
 
 
+@pytest.mark.slow
 def test_a_truncated_backup_fails_over_only_into_a_file(tmp_path, capfdbinary):
     with node(lambda: [DATA[:-1]]) as broken, node(lambda: [DATA]) as whole:
         assert tools.main(["snapshot", "save", str(tmp_path / "x"), broken]) == 3
@@ -142,6 +143,7 @@ def test_a_truncated_backup_fails_over_only_into_a_file(tmp_path, capfdbinary):
     assert b"the output is incomplete" in err
 
 
+@pytest.mark.slow
 def test_restore_reads_standard_input_and_replaces_data_only_when_told(tmp_path, monkeypatch, capsys):
     data_dir = tmp_path / "data"
 

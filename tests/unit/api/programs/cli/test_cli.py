@@ -241,6 +241,7 @@ def test_help_and_reference_list_each_setting_once_and_the_common_ones_first(cap
     assert [re.findall(r"(?m)^\| `(\w+)`", part) for part in parts] == [common, advanced]
 
 
+@pytest.mark.slow
 def test_a_setting_that_no_guide_mentions_is_advanced() -> None:
     guides = [page for page in DOCS.glob("*.md") if page.stem not in ("architecture", "performance", "upgrading")]
     text = "\n".join(page.read_text("utf-8") for page in guides)

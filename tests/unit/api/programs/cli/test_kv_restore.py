@@ -267,6 +267,7 @@ def test_a_restore_that_could_not_be_undone_or_exceeds_the_quota_is_refused_with
     assert list(site.keys()) == ["k/c"]
 
 
+@pytest.mark.slow
 def test_a_time_selects_the_last_write_up_to_the_end_of_its_second(site, monkeypatch):
     def put_at(at_ms, value):
         monkeypatch.setattr(loopback, "EPOCH_MS", at_ms - site.cluster.clock_ms)
@@ -305,6 +306,7 @@ def set_time(site, monkeypatch):
     return lambda after_ms: monkeypatch.setattr(loopback, "EPOCH_MS", start_ms + after_ms - site.cluster.clock_ms)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_later_write", [False, True])
 def test_the_kept_writes_of_the_target_second_are_named_with_the_revision_before(site, set_time, has_later_write):
     cron = as_writer(site, "cron")
@@ -386,6 +388,7 @@ def test_a_bad_target_is_named(site, arguments, cause):
     assert cause in site.run(f"kv restore {arguments}", 2)
 
 
+@pytest.mark.slow
 def test_a_restore_uses_the_versions_of_an_earlier_format(site):
     site.use_log_format(9)
     before = put(site, "k/a")

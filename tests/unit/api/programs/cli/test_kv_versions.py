@@ -141,6 +141,7 @@ def test_keys_of_sessions_variables_and_receipts_have_no_versions(site, monkeypa
     assert site.keys() == {"k/a": b"1"}
 
 
+@pytest.mark.slow
 def test_a_prune_and_a_deletion_through_consul_can_be_undone(site):
     write(Path("team"), set="team", keys=[{"key": f"k/{name}", "value": name} for name in "abc"])
     site.run("apply -f team")
@@ -156,6 +157,7 @@ def test_a_prune_and_a_deletion_through_consul_can_be_undone(site):
     assert site.keys() == before
 
 
+@pytest.mark.slow
 def test_versions_begin_when_an_upgrade_ends(site):
     site.use_log_format(8)
     put(site, "a", "b")
@@ -180,6 +182,7 @@ def test_keys_are_exported_from_a_backup_without_a_cluster(site):
     assert "damaged" in site.run("kv export --from-backup backup", 1)
 
 
+@pytest.mark.slow
 def test_a_large_import_names_its_revisions_and_a_folder_is_purged_only_as_a_prefix(site, monkeypatch):
     rows = [{"key": f"k/{number}", "value": encoded(b"hunter2")} for number in range(150)]
     Path("keys.json").write_text(json.dumps(rows))
@@ -194,6 +197,7 @@ def test_a_large_import_names_its_revisions_and_a_folder_is_purged_only_as_a_pre
     assert b"hunter2" not in saved(site.node.registry)
 
 
+@pytest.mark.slow
 def test_an_export_has_the_held_keys_that_outlast_their_session(site):
     def consul_put(path, content=b""):
         return site.api.send("PUT", f"/v1/{path}", content=content, headers=site.credentials).json()

@@ -198,6 +198,7 @@ def test_many_hints_about_zones_become_a_summary(site, monkeypatch, count, hints
     assert "across zones: default 100%" in site.run("traffic s0")
 
 
+@pytest.mark.slow
 def test_the_console_has_pages_of_pull_outs_and_rules(site, monkeypatch):
     monkeypatch.setattr(pages, "TRAFFIC_ROWS", 2)
     pull_out(site, *range(3))
@@ -328,6 +329,7 @@ def test_an_import_waits_for_a_slow_listing(site, monkeypatch):
 OTHERS = [f"data/{number:04}" for number in range(5_000)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "names",
     [
@@ -370,6 +372,7 @@ def test_an_import_finds_every_key_that_it_overwrites(site, monkeypatch, seed):
 # Progress
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_terminal", "flag"), [(True, ""), (True, "--quiet"), (False, "")])
 @pytest.mark.parametrize("command", ["kv import keys.json", "kv export", "apply -f team"])
 def test_long_commands_show_a_bar_only_in_a_terminal(site, monkeypatch, command, is_terminal, flag):
@@ -396,6 +399,7 @@ def test_the_list_of_instances_finds_workers_by_their_configured_id(site):
         assert [each["instance_id"] for each in found] == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["a", "w"])
 def test_draining_an_instance_reads_neither_its_service_nor_the_rules(site, name):
     register_workers(site)

@@ -108,6 +108,7 @@ def test_a_renewal_keeps_the_names_unless_it_gives_others():
     assert (artemis("tls issue cluster n2 ::1"), hosts("n2")) == (0, ["n2", "::1"])
 
 
+@pytest.mark.slow
 def test_a_new_member_inherits_what_the_voters_share(members, capsys):
     assert artemis("tls issue cluster old") == artemis("tls revoke cluster old") == 0
     for n in (1, 2, 3):
@@ -268,6 +269,7 @@ def test_an_installation_refuses_a_backup_directory_that_the_unit_would_hide(mac
     assert (machine.install("other/n1"), machine.etc.exists()) == (code, code == 0)
 
 
+@pytest.mark.slow
 def test_only_the_first_installation_of_a_lone_member_bootstraps(machine):
     assert artemis("tls init lone n1=127.0.0.1:8443") == 0
     machine.failing = ("systemctl restart",)
@@ -280,6 +282,7 @@ def test_only_the_first_installation_of_a_lone_member_bootstraps(machine):
     assert [start[3:] for start in machine.starts] == [["--bootstrap"], [], ["--rejoin"], []]
 
 
+@pytest.mark.slow
 def test_a_new_installation_restarts_only_for_new_settings_and_keeps_edits(machine, capsys):
     assert machine.install("cluster/n1") == artemis("tls issue cluster n1") == machine.install("cluster/n1") == 0
     assert (machine.etc / "cert.pem").read_bytes() == Path("cluster/n1/cert.pem").read_bytes()
@@ -299,6 +302,7 @@ def backup_of(*voters):
     return "saved"
 
 
+@pytest.mark.slow
 def test_an_installation_never_overwrites_data_and_never_leaves_it_behind(machine):
     file = backup_of("n1", "n2", "n3")
     assert machine.install("cluster/n1", "--restore", file) == 0
@@ -309,6 +313,7 @@ def test_an_installation_never_overwrites_data_and_never_leaves_it_behind(machin
     assert (Path("cluster/n1/data").is_dir(), machine.install("cluster/n1")) == (True, 2)
 
 
+@pytest.mark.slow
 def test_a_restore_requires_the_voters_of_the_backup(machine, capsys):
     file = backup_of("n1", "n2", "n4")
     assert artemis(f"snapshot inspect {file}") == 0

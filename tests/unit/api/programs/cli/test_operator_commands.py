@@ -79,6 +79,7 @@ def test_the_command_and_the_python_client_show_the_same_effect(artemis, client)
     assert done.err == "warning: Instance 'v1' of 'vault' is still out: machine '10.30.0.7' is pulled out.\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("typed", "flag", "code"), [("vault", "", 0), ("y", "", 1), ("", "", 1), ("", "--yes", 0)])
 def test_a_person_must_type_the_name_to_remove_the_last_instance(artemis, monkeypatch, typed, flag, code) -> None:
     monkeypatch.setattr(changes, "is_interactive", lambda: True)
@@ -93,6 +94,7 @@ def test_unregistering_the_last_available_instance_warns(artemis) -> None:
     assert artemis("unregister vault v1").err == "warning: This leaves vault without an available instance.\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("target", "instance"),
     [("--ip 2001:DB8:0::7", "v2"), ("--ip Web-1.test", "w1"), ("vault --group blue", "v1"), ("--zone west", "v2")],
@@ -104,12 +106,14 @@ def test_the_command_finds_region_and_zone_of_a_target(artemis, target, instance
     assert json.loads(artemis("traffic --json").out)["out"] == []
 
 
+@pytest.mark.slow
 def test_a_pull_out_is_brought_back_in_its_region_after_its_instance_has_gone(artemis) -> None:
     for line in ("pull-out web w1 --reason x", "unregister web w1", "bring-back web w1 --reason x --strict"):
         assert artemis(line).code == 0
     assert json.loads(artemis("traffic --json").out)["out"] == []
 
 
+@pytest.mark.slow
 def test_a_zone_is_drained_for_all_services_only_on_request(artemis, client) -> None:
     assert artemis("pull-out '' --zone west --reason x").code == 2
     assert "choose one with --region" in artemis("pull-out --zone east --reason x").err
@@ -143,6 +147,7 @@ def test_discarding_staged_weights_takes_force(artemis, client, line) -> None:
     assert "b 0% -> " in artemis(f"{line} --reason x --force").out
 
 
+@pytest.mark.slow
 def test_callers_get_the_shares_that_the_rule_commands_report(artemis, client) -> None:
     client.register_all(
         Instance(service_id="shop", instance_id=name, url="http://a/", group_id=name, status=status)
@@ -175,6 +180,7 @@ def test_filters(artemis, line, column, found) -> None:
     assert artemis(line).column(column) == found
 
 
+@pytest.mark.slow
 def test_a_filter_without_a_match_is_not_a_missing_service(artemis) -> None:
     assert artemis("instances vault --tag none") == (1, "", "artemis: error: no instance matches the filters\n")
     assert "Did you mean 'vault'?" in artemis("instances vaul --tag tls").err
@@ -279,6 +285,7 @@ def test_a_doubtful_registration_gets_a_warning(artemis, flags, warning) -> None
     assert (done.code, warning in done.err) == (0, True)
 
 
+@pytest.mark.slow
 def test_a_default_id_does_not_silently_replace_another_instance(artemis) -> None:
     for _ in range(2):
         assert artemis("register db --url postgres://10.0.0.9:5432/").err == ""
@@ -313,6 +320,7 @@ def test_a_default_id_is_replaced_exactly_at_the_same_address(artemis, same) -> 
     assert artemis(f"register db --region eu {SPELLINGS[1][0]}").code == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("ip", "code"), [("10.0.0.8", 0), ("10.0.0.9", 1)])
 def test_a_default_id_that_is_taken_after_the_check_is_not_replaced(artemis, monkeypatch, ip, code) -> None:
     artemis("register db --ip 10.0.0.8 --port 5432")
@@ -322,6 +330,7 @@ def test_a_default_id_that_is_taken_after_the_check_is_not_replaced(artemis, mon
     assert "10.0.0.8" in artemis("instances db").out
 
 
+@pytest.mark.slow
 def test_a_registration_with_a_default_id_can_be_retried(artemis) -> None:
     command = "register db --ip 10.0.0.8 --port 5432 --request-id"
     created, replaced = artemis(f"{command} first"), artemis(f"{command} second")
@@ -335,6 +344,7 @@ def test_a_registration_reports_its_exact_ttl(artemis, typed, shown) -> None:
     assert f" for {shown} (revision" in artemis(f"register web w2 --url http://w2/ --ttl {typed}").out
 
 
+@pytest.mark.slow
 def test_addresses_and_ids_are_printed_so_that_they_can_be_used(artemis, client) -> None:
     rows = [{"instance_id": "a", "ip": "2001:db8::2", "port": 80}, {"instance_id": "b", "ip": "10.0.0.5"}]
     body = {"instances": [{**row, "service_id": "db", "zone_id": "z\x1b[2J"} for row in rows]}
@@ -345,6 +355,7 @@ def test_addresses_and_ids_are_printed_so_that_they_can_be_used(artemis, client)
     assert artemis("instances").column("SERVICE") == ["db"] * 3 + ["vault"] * 2 + ["web"]
 
 
+@pytest.mark.slow
 def test_a_pull_out_with_a_time_limit_can_be_retried_later(artemis, monkeypatch) -> None:
     line = "pull-out vault v2 --reason disk --for 2h --request-id first"
     first = artemis(line)
@@ -354,12 +365,14 @@ def test_a_pull_out_with_a_time_limit_can_be_retried_later(artemis, monkeypatch)
     assert re.search(r"disk \(until 20\S+Z\)", artemis("traffic vault").out)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["traffic", "history"])
 def test_an_empty_list_points_out_a_misspelled_service(artemis, command) -> None:
     assert artemis(f"{command} valut").err == "No service named 'valut'. Did you mean 'vault'?\n"
     assert artemis(f"{command} vault").err == ""
 
 
+@pytest.mark.slow
 def test_a_small_share_is_not_rounded_away(artemis, client) -> None:
     client.register(Instance(service_id="vault", instance_id="v3", url="http://v3/", zone_id="east", group_id="next"))
     artemis("unregister vault v2")
@@ -377,6 +390,7 @@ def test_unregister_names_each_instance_that_it_removes(artemis, client, option,
     assert [each.region_id for each in client.lookup("web").instances] == left
 
 
+@pytest.mark.slow
 def test_traffic_adds_up_the_shares_of_a_canary_in_several_zones(artemis, client) -> None:
     client.register_all(
         [

@@ -102,6 +102,7 @@ def test_a_misspelled_import_gets_the_nearest_import(artemis):
     assert "Did you mean 'orders@eu'?" in artemis(f"pull-out ordrs@eu db-1@eu {DRY_RUN}", code=2)
 
 
+@pytest.mark.slow
 def test_a_pull_out_promises_failover_only_if_a_region_has_instances(artemis, linked):
     assert "no region of its failover policy has one." in artemis(f"pull-out vault db-1 {DRY_RUN}")
     assert "so it fails over to eu." in artemis(f"pull-out orders db-1 {DRY_RUN}")
@@ -110,6 +111,7 @@ def test_a_pull_out_promises_failover_only_if_a_region_has_instances(artemis, li
     assert "fails over to eu, whose link is stale." in artemis(f"pull-out orders db-1 {DRY_RUN}")
 
 
+@pytest.mark.slow
 def test_why_follows_a_failover_instance_to_its_source(artemis, linked):
     artemis("pull-out stock@eu db-2@eu --reason slow --by ann")
     assert "was pulled out by ann" in artemis("why stock db-2@eu")
@@ -137,6 +139,7 @@ def test_an_export_warns_of_a_prefix_that_matches_nothing(artemis, prefix):
     assert f"No service begins with {prefix!r} now." in printed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flag", ["--force", "--update"])
 def test_widening_an_export_says_what_it_adds(artemis, flag):
     assert "widened" not in artemis("region export ap --service orders*")
@@ -148,6 +151,7 @@ def test_widening_an_export_says_what_it_adds(artemis, flag):
     assert "widened" not in artemis(f"region export ap --all {flag}")
 
 
+@pytest.mark.slow
 def test_a_rotation_prints_only_a_secret_and_is_listed(artemis):
     artemis("region export ap --service orders* --url https://eu.test")
     assert '"urls": []' in artemis("region export ap --rotate")

@@ -110,6 +110,7 @@ TAKEOVERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", TAKEOVERS)
 async def test_a_service_that_somebody_has_taken_over_is_never_changed_or_deleted(how):
     async with new_world() as world:
@@ -127,6 +128,7 @@ async def test_a_service_that_somebody_has_taken_over_is_never_changed_or_delete
         assert world.service("billing") == theirs
 
 
+@pytest.mark.slow
 async def test_a_takeover_just_before_the_deletion_wins_and_an_annotation_is_none():
     async with new_world() as world:
         replica = await world.start_ready("a=:80", "b=:80")
@@ -155,6 +157,7 @@ async def test_a_service_that_has_moved_into_the_cluster_can_be_imported():
         await until_async(lambda: world.instances("billing"), equals={(A, 8080): None, (B, 8080): "up"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["hangs", "times out", 403, 422, 500, 504])
 async def test_the_failure_of_some_objects_delays_no_other(fault, monkeypatch):
     monkeypatch.setattr(exporter, "FIRST_PASS_STALL_S", 0.1)

@@ -263,6 +263,7 @@ def test_a_new_ttl_or_region_replaces_the_registrations(world):
         assert [(row.get("region_id"), row["lease_ttl_ms"]) for row in rows] == [expected] * 2
 
 
+@pytest.mark.slow
 def test_only_instances_of_this_cluster_and_its_namespaces_are_removed(world):
     others = [("preprod", "shop"), ("prod", "elsewhere"), ("", "")]
     for number, (cluster, namespace) in enumerate(others, 7):
@@ -293,6 +294,7 @@ def test_an_instance_that_artemis_rejects_does_not_hold_up_the_others(world):
     )
 
 
+@pytest.mark.slow
 def test_large_instances_are_sent_in_requests_that_a_node_accepts(world):
     world.has(*map(endpoint, range(1, 151)), annotations={**IMPORT, "artemis/metadata.a": "x" * 16_000})
     assert len(world.sync()) == 150
