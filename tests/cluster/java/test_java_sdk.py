@@ -111,17 +111,19 @@ async def test_the_sdk_registers_stays_is_told_of_changes_and_leaves(
         await on_every_node(calls, cluster, service, ids)
         await cached(watcher, spelled, ids)
 
-        succeeded(await calls.register("n2", service, ["other"]))
-        await until_async(
-            lambda: any("other" in e.ids for e in watcher.events[-1:]), "it hears of another party's instance", SETTLE_S
-        )
-        assert watcher.events[-1].type == "new"
-        succeeded(await calls.unregister("n3", service, ["other"]))
-        await until_async(lambda: "other" not in watcher.events[-1].ids, "and that it left", SETTLE_S)
-        assert watcher.events[-1].type == "delete"
+        async def both_are_pushed() -> bool:
+            """Repeated if necessary, because the lookup after a ``reload`` may find a change before its push."""
+            seen = len(watcher.events)
+            succeeded(await calls.register("n2", service, ["other"]))
+            await until_async(lambda: any("other" in e.ids for e in watcher.events[seen:]), "it hears of it", SETTLE_S)
+            succeeded(await calls.unregister("n3", service, ["other"]))
+            await until_async(lambda: "other" not in watcher.events[-1].ids, "and that it left", SETTLE_S)
+            return {"new", "delete"} <= {event.type for event in watcher.events[seen:]}
+
+        await until_async(both_are_pushed, "another party's instance comes and goes by pushes")
 
         await always_there(calls, cluster, service, ids, 2.2 * TTL_S)
-        assert gone_ids(watcher) == {"other": 1}
+        assert set(gone_ids(watcher)) == {"other"}
         await owner.unregister("owner", mine)
         await on_every_node(calls, cluster, service, set())
         await cached(watcher, spelled, set())
