@@ -132,6 +132,9 @@ def test_a_load_balancer_stands_for_its_pods(plane, namespace, client, start_syn
     until(lambda: statuses(client, "edge"), equals={("192.0.2.200", 80): "up"})
 
 
+@pytest.mark.repetition(
+    of="unit/api/programs/kubernetes/test_kubernetes_faults.py::test_during_an_outage_a_removed_instance_is_not_registered_again"
+)
 def test_an_outage_of_the_api_server_loses_no_deletion_and_leases_outlast_it_for_a_while(
     plane, namespace, client, start_sync
 ):

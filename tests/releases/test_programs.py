@@ -84,6 +84,7 @@ def test_the_python_snippets_of_the_manual_print_the_same(comparison, backend, t
             assert python_output(release, client, node, backend, tmp_path / name) == expected
 
 
+@pytest.mark.repetition(of="releases/test_manual_examples.py::test_the_examples_of_a_page_have_the_same_results")
 def test_the_commands_of_the_release_read_from_this_version(comparison, tmp_path):
     shutil.copytree(comparison.data, tmp_path / "n1")
     expected = {command: done.returncode for command, done in comparison.before.commands.items()}

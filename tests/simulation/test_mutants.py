@@ -30,9 +30,9 @@ PER_CHECKER_IN_CI = 1
 
 
 def checker_of(planted: Mutant) -> tuple[str, ...]:
-    """Identify what detects a mutant: a check of a kind of simulated run, a model, or a folder of example tests."""
+    """Identify what detects a mutant: a kind of simulated run, a model, or a folder of example tests."""
     if isinstance(planted.by, Seeds):
-        return planted.by.run.__name__, planted.by.sees
+        return (planted.by.run.__name__,)
     folder, *path = planted.by.test.partition("::")[0].split("/")
     return (folder, *path) if folder == "property" else (folder,)
 

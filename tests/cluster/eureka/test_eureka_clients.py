@@ -52,6 +52,9 @@ def in_traffic(node, service):
     return sorted(server["url"] for each in services.values() for server in each["loadBalancer"]["servers"])
 
 
+@pytest.mark.repetition(
+    of="cluster/eureka/test_eureka_clients.py::test_fargo_registers_changes_and_unregisters_an_instance"
+)
 def test_two_spring_replicas_survive_a_pause_and_a_restart_after_a_status_override(node, tmp_path):
     properties = {
         "spring.application.name": "shop",

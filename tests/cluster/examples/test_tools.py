@@ -150,6 +150,9 @@ def test_run_suggests_a_port_only_if_all_six_are_free(monkeypatch: pytest.Monkey
     assert free_first_port([6081]) is None
 
 
+@pytest.mark.repetition(
+    of="cluster/regions/test_failover.py::test_callers_move_to_the_other_region_when_checks_fail_or_instances_are_pulled_out_and_move_back"
+)
 @pytest.mark.slow
 def test_run_regions_prints_lines_that_end_in_a_failover(terminal: Callable[..., Terminal], tmp_path: Path) -> None:
     ports = {name: (free_ports(3), free_ports(3)) for name in ("eu", "us")}

@@ -17,6 +17,7 @@ from tests.support.wrapped_programs import patched_watchdog
 pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.repetition(of="simulation/test_locks.py::test_the_promises_hold_through_kills_partitions_and_pauses")
 @pytest.mark.slow
 def test_locks_and_keys_hold_while_nodes_and_holders_fail(tmp_path):
     settings = locks.Settings(seed=1, seconds=25, plan=nemesis.plan(1, 25, nemesis.ALL_FAULTS))

@@ -468,6 +468,7 @@ def test_a_primary_that_crashes_leaves_nothing_behind(start, client, service, tm
 # The wrapper's surroundings
 
 
+@pytest.mark.ci_sample(2)
 @slow
 @pytest.mark.parametrize("command", ["lock", "run --primary"])
 @pytest.mark.parametrize("helper", ["watchdog.py", "witness.py"])

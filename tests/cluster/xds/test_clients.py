@@ -130,6 +130,7 @@ def test_callers_follow_deploys_drains_canaries_and_failover(scenario, monkeypat
     assert metric(cluster, "n1", "artemis_xds_rejections_total") == 0
 
 
+@pytest.mark.repetition(of="contract/xds/test_xds.py::test_a_node_that_is_not_ready_closes_its_port_and_sends_nothing")
 @with_languages
 def test_no_call_fails_when_members_die_or_lose_their_quorum(scenario, monkeypatch, languages):
     cluster = start_cluster(scenario, monkeypatch)

@@ -11,6 +11,7 @@ V4, V6, MOVED, OTHER = "10.0.0.5", "fd00::5", "10.0.0.6", "10.9.9.9"
 CHAIN = {"db.corp.example": "db.vendor.example", "db.vendor.example": "pg.cloud.example"}
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize(
     ("sources", "fault", "host"),
     [
@@ -48,6 +49,7 @@ async def test_a_failing_search_domain_does_not_lead_to_the_wildcard_of_the_next
         await m.expect("db", OTHER)
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize("fault", ["SERVFAIL", "timeout"])
 @pytest.mark.parametrize("first", ["a.example", "service.consul"])
 @with_glibc
@@ -85,6 +87,7 @@ async def test_entries_of_resolv_conf_that_glibc_skips_do_no_harm():
         await m.expect("web", "db.")
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize(("rdtype", "fault"), [("A", "SERVFAIL"), ("AAAA", "REFUSED"), ("AAAA", "timeout")])
 @with_glibc
 async def test_each_family_keeps_its_own_addresses(rdtype, fault):
@@ -99,6 +102,7 @@ async def test_each_family_keeps_its_own_addresses(rdtype, fault):
         await m.expect("db", moved)
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize(("sources", "host"), [(DEBIAN, "pg.cloud.example"), (DEBIAN, "db"), (RHEL, "db")])
 @with_glibc
 async def test_nodata_ends_an_address_unless_its_query_fails(sources, host):
