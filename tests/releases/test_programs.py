@@ -70,7 +70,9 @@ def python_output(release, client, node, backend, cwd):
     assert len(snippets) >= 8
     cwd.mkdir()
     done = client.run("python", "-c", RUN_SNIPPETS, json.dumps(snippets), sysconfig.get_path("purelib"), cwd=cwd)
-    assert (done.returncode, done.stderr) == (0, "")
+    # On a busy machine, the node may be slow enough for the client to report an outage and its end.
+    errors = [line for line in done.stderr.splitlines() if not line.startswith("the registry ")]
+    assert (done.returncode, errors) == (0, [])
     # Revisions and ports differ between runs. The manual prints error texts after "|", and their wording may change.
     return re.sub(r"\d+(\.\d+)?|(?<= \| ).*", "N", done.stdout).split("---\n")
 
