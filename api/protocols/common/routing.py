@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from http import HTTPStatus
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from starlette.routing import Mount
 
@@ -88,17 +88,13 @@ def api_mounts(
         for spec, on_refusal, on_rate_limit in handlers:
             for suffix, default in defaults.items():
                 dialects = (spec.root_dialects if prefix == ROOT else None) or default
-                route = ApiRoute(
-                    spec.path + suffix,
-                    spec.handler,
-                    methods=spec.methods,
-                    operation=spec.operation,
+                route = _route(
+                    spec,
+                    suffix,
                     on_refusal=on_refusal,
                     new_request=partial(DialectRequest, dialects),
                     validation_status=_STRICT_STATUS if dialects.default.strict else _LENIENT_STATUS,
                     on_rate_limit=on_rate_limit,
-                    fast=spec.fast,
-                    may_wait=spec.may_wait,
                 )
                 routes.append(route)
         yield Mount(f"{prefix}/api{directory}", routes=routes)
@@ -113,19 +109,15 @@ def foreign_routes(
     for spec in specs:
         suffixes = [""] if spec.path.endswith(":path}") else ["", "/"]
         for suffix in suffixes:
-            route = ApiRoute(
-                spec.path + suffix,
-                spec.handler,
-                methods=spec.methods,
-                operation=spec.operation,
-                on_refusal=on_refusal,
-                on_unauthenticated=on_unauthenticated,
-                json_only=False,
-                fast=spec.fast,
-                may_wait=spec.may_wait,
-            )
+            route = _route(spec, suffix, on_refusal=on_refusal, on_unauthenticated=on_unauthenticated, json_only=False)
             route.include_in_schema = not suffix
             yield route
+
+
+def _route(spec: RouteSpec, suffix: str, **options: Any) -> ApiRoute:
+    path = spec.path + suffix
+    options |= {"fast": spec.fast, "may_wait": spec.may_wait}
+    return ApiRoute(path, spec.handler, methods=spec.methods, operation=spec.operation, **options)
 
 
 async def _refuse_rate_limited(deps: Dependencies, spec: RouteSpec, request: DialectRequest) -> NoReturn:
