@@ -203,7 +203,8 @@ class Kubelet:
         if container.process.state == "running":
             if self.runs_hooks and (hook := container.spec.get("lifecycle", {}).get("preStop")):
                 subprocess.run(hook["exec"]["command"], check=True, timeout=grace_s)
-            assert container.process.terminate(grace_s) == 0
+            exit_code = container.process.terminate(grace_s)
+            assert exit_code == 0, f"{container.process.node_id}: {exit_code}\n{container.process.log_tail()}"
         container.process.reap()
 
     def _command(self, image, program, arguments, ip, paths):

@@ -1,6 +1,7 @@
 """Entry points of ``artemis-node`` and ``artemis``: what must happen before their modules are imported."""
 
 import io
+import os
 import signal
 import sys
 
@@ -8,7 +9,11 @@ from artemis.api.programs.cli.extras import CannotRun, is_unix, require_extra
 
 
 def main() -> int:
-    """Run ``artemis-node``, and defer SIGHUP until the event loop can handle it."""
+    """Run ``artemis-node``, and handle signals until the event loop can."""
+    # Without a handler, a stop during the imports would count as a failure, and process 1 of a container would ignore
+    # it. The node has no work to finish yet. SystemExit will not do, because an import's callbacks can swallow it.
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda *_: os._exit(0))
     if is_unix() and not sys.stderr.isatty():  # in a terminal, SIGHUP is meant to stop the node
         # Blocked, the signal stays pending until the event loop installs its handler. When that handler is removed
         # at shutdown, the signal is ignored again.

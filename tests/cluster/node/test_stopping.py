@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import random
+import signal
 import socket
 from pathlib import Path
 from urllib.parse import quote
@@ -11,8 +13,25 @@ import pytest
 
 from jepsen_lite.cluster import HOST, READY_S, Cluster
 from jepsen_lite.registry import REGISTER, instance, instances_body
+from jepsen_lite.waiting import until
+from tests.support.forked_nodes import NEW_INTERPRETER
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=lambda number: number.name)
+def test_a_stop_during_the_imports_is_a_clean_exit(tmp_path, number):
+    cluster = Cluster(tmp_path, size=1, environment=NEW_INTERPRETER)
+    node = cluster.nodes["n1"]
+    try:
+        cluster.restart("n1")
+        # msgspec is the first library that a node imports.
+        until(lambda: "msgspec" in Path(f"/proc/{node.pid}/maps").read_text())
+        os.kill(node.pid, number)
+        assert node.wait(READY_S) == 0
+    finally:
+        cluster.close()
+    assert "Traceback" not in node.log_path.read_text()
 
 
 def test_a_body_that_never_comes_leaves_no_traceback(tmp_path: Path) -> None:
