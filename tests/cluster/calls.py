@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
@@ -34,6 +35,7 @@ from jepsen_lite.waiting import eventually_async
 TIMEOUT_S = 10.0
 SETTLE_S = 20.0
 """How long a cluster that has a majority again may take to answer: an election and replay on a busy machine."""
+SHED = b"this node is overloaded with new connections"
 HOUR_MS = 3_600_000
 NODES = ("n1", "n2", "n3")
 DELTA = "/artemis/api/discovery/services-delta.json"
@@ -63,10 +65,23 @@ class Change:
 
 
 class Calls(Pool):
-    """A connection pool with methods for registry calls. ``calls_on`` opens and closes it."""
+    """A connection pool with methods for registry calls. ``calls_on`` opens and closes it.
+
+    On a busy machine, a node sheds a part of a burst of new connections before it reads their requests. Those are sent
+    again, as a client would. No other request is repeated.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster, TIMEOUT_S)
+
+    async def request(
+        self, node: str, method: str, path: str, body: bytes = b"", headers: Mapping[str, str] | None = None
+    ) -> Answer:
+        deadline = time.monotonic() + SETTLE_S
+        while True:
+            answer = await super().request(node, method, path, body, headers)
+            if not answer.body.startswith(SHED) or time.monotonic() > deadline:
+                return answer
 
     async def open_connections(self, nodes: Iterable[str]) -> None:
         """Add an idle connection for each item, one at a time: a busy node would shed a part of a burst."""
