@@ -16,11 +16,23 @@ from __future__ import annotations
 from typing import Literal
 
 ReasonCode = Literal[
-    "older-member", "unknown-route", "unknown-field", "unknown-parameter", "tls-required", "tls-failure"
+    "older-member",
+    "unknown-route",
+    "unknown-field",
+    "unknown-parameter",
+    "tls-required",
+    "tls-failure",
+    # Guards of traffic
+    "no-match",
+    "bridged-instance",
+    "other-author",
+    # Guards of registrations and keys
+    # Guards of access and of the cluster
 ]
 """A cause that an error's code or HTTP status does not identify.
 
 Nodes send it in ``x-artemis-reason``, except for ``tls-failure``, which the client detects itself.
+``artemis.common.overrides`` says how a caller overrides a guard.
 """
 
 
@@ -57,8 +69,8 @@ def _unpickle(kind: type[ArtemisError], arguments: tuple[object, ...]) -> Artemi
 class InvalidInput(ArtemisError):
     """The caller's data breaks a rule. ``field`` names the invalid part, ``rule`` says what is allowed."""
 
-    def __init__(self, field: str, rule: str) -> None:
-        super().__init__(f"{field}: {rule}")
+    def __init__(self, field: str, rule: str, *, reason_code: ReasonCode | None = None) -> None:
+        super().__init__(f"{field}: {rule}", reason_code=reason_code)
         self.field = field
         """The invalid argument or field, such as ``instance.url``."""
         self.rule = rule

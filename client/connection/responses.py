@@ -27,6 +27,7 @@ from artemis.client.results import (
     WatchChanges,
     WatchedChange,
 )
+from artemis.common.overrides import with_advice
 from artemis.errors import ArtemisError, InvalidInput, ReasonCode, RequestIdReused
 from artemis.model import InstanceKey, canonical, key_of
 
@@ -289,6 +290,7 @@ def _reason_code(raw: HttpResponse) -> ReasonCode | None:
 
 
 def _invalid_input(raw: HttpResponse, message: str) -> InvalidInput:
+    message = with_advice(message, _reason_code(raw), "python")
     if field := raw.headers.get("x-artemis-invalid-field"):
         error = InvalidInput(field, message.removeprefix(f"{field}: "))
     else:
@@ -298,7 +300,7 @@ def _invalid_input(raw: HttpResponse, message: str) -> InvalidInput:
 
 
 def _refused(raw: HttpResponse, code: str, message: str) -> Refused:
-    error = Refused(code, message)
+    error = Refused(code, with_advice(message, _reason_code(raw), "python"))
     error.reason_code = _reason_code(raw)
     return error
 

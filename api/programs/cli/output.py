@@ -14,6 +14,7 @@ import click
 
 from artemis.api.common.times import iso_time
 from artemis.api.programs.cli.options import options
+from artemis.common.overrides import with_advice
 from artemis.errors import ArtemisError, InvalidInput, RequestIdReused
 
 EXIT_NO = 1
@@ -68,7 +69,8 @@ def to_command_error(error: ArtemisError) -> CommandError:
     advice = ". Pass a token with --token-file or ARTEMIS_TOKEN." if code == "http-401" else ""
     if error.reason_code in _UNKNOWN_TO_NODE:
         advice = ". The node may run an older version than this command; see artemis status."
-    return CommandError(_message_of(error) + advice, exit_code, code if exit_code == EXIT_NO else None)
+    message = with_advice(_message_of(error), error.reason_code, "command")
+    return CommandError(message + advice, exit_code, code if exit_code == EXIT_NO else None)
 
 
 def _message_of(error: ArtemisError) -> str:

@@ -62,6 +62,7 @@ ARROWS = {
     CLIENT: {
         CLIENT,
         "artemis.common.backoff",
+        "artemis.common.overrides",
         "artemis.errors",
         "artemis.model",
         "artemis.regions.ids",
@@ -106,7 +107,8 @@ LAYERS = {
         "teams.model",
         "regions.ids catalog.machines catalog.worker_ids traffic.weights",
         "model outcomes",
-        "common errors formats",
+        "common",
+        "errors formats",
         "access.actor",
     ),
     CONSENSUS: (

@@ -1,0 +1,57 @@
+"""How a caller insists on a write that one of the node's guards has refused.
+
+Only the node decides whether to refuse. Its message ends with the field of the request that overrides the guard. The
+Python client, the commands and the console show the same message, and replace that ending with their own way to set
+the field. They choose it by the reason code.
+"""
+
+from __future__ import annotations
+
+from typing import Literal, NamedTuple, get_args
+
+from artemis.errors import ReasonCode
+
+Entrance = Literal["http", "python", "command", "console"]
+
+
+class Override(NamedTuple):
+    """The field of a request that switches a guard off. Python's argument and the command's flag have its name."""
+
+    field: str
+    value: bool
+    effect: str
+    """What the write then does. It completes a sentence that begins with "To"."""
+
+
+OVERRIDES: dict[ReasonCode, Override] = {
+    "no-match": Override("strict", False, "make the change anyway"),
+    "bridged-instance": Override("strict", False, "drain only the copy"),
+    "other-author": Override("all", True, "end theirs"),
+}
+
+
+def with_advice(message: str, reason_code: ReasonCode | None, entrance: Entrance) -> str:
+    """Return ``message`` with this entrance's way to insist, in place of that of any other entrance.
+
+    The message of an error that nothing overrides stays as it is.
+    """
+    if reason_code not in OVERRIDES:
+        return message
+    override = OVERRIDES[reason_code]
+    for other in get_args(Entrance):
+        message = message.removesuffix(_advice(override, other))
+    return message.removesuffix(".") + _advice(override, entrance)
+
+
+def _advice(override: Override, entrance: Entrance) -> str:
+    field, value, effect = override
+    match entrance:
+        case "http":
+            way = f'send "{field}": {"true" if value else "false"}'
+        case "python":
+            way = f"pass {field}={value}"
+        case "command":
+            way = f"use --{field}" if value else f"use --no-{field}"
+        case "console":
+            way = "tick the box below"
+    return f". To {effect}, {way}"
