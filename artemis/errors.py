@@ -26,6 +26,10 @@ ReasonCode = Literal[
     "no-match",
     "bridged-instance",
     "other-author",
+    "ambiguous-region",
+    "ambiguous-zone",
+    "staged-weights",
+    "empty-group",
     # Guards of registrations and keys
     # Guards of access and of the cluster
 ]

@@ -53,6 +53,9 @@ class Command(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unk
 class Precondition(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """Base class of the conditions of a transaction. Each subclass needs a ``tag`` that no other one has ever had."""
 
+    since_format: ClassVar[int] = 7
+    """The oldest log format in which a transaction may have this condition."""
+
     def work(self) -> int:
         """As ``Command.work``."""
         return 1

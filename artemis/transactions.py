@@ -48,7 +48,8 @@ class Transaction(Command, frozen=True, tag=41):
     transaction adds."""
 
     def required_format(self) -> int:
-        return max([self.since_format, *(step.required_format() for step in self.steps)])
+        of_conditions = (condition.since_format for condition in self.conditions)
+        return max([self.since_format, *of_conditions, *(step.required_format() for step in self.steps)])
 
     def fans_out(self) -> bool:
         return any(step.fans_out() for step in self.steps)

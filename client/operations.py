@@ -208,22 +208,26 @@ class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, K
         dry_run: bool = False,
         min_available: int | None = None,
         wait_s: float = 0,
+        strict: bool = True,
     ) -> Effect:
         """Take instances out of traffic: one ``Instance``, or those of a ``Machine``, ``Zone`` or ``Group``.
 
         They keep their leases and stay out, even if they register again, until ``bring_back`` or the time ``until``.
         ``dry_run`` only reports the effect. Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
 
+        A target that matches nothing raises ``InvalidInput``, and so does an instance that ``artemis bridge`` has
+        copied from another registry. ``strict=False`` drains the former in advance, and of the latter only the copy.
+
         With ``min_available``, the pull-out applies only if each service that loses an instance keeps that many
         available ones. It waits up to ``wait_s`` seconds for that, and then raises ``BelowMinimum``.
         """
         traffic.check_minimum_options(min_available, wait_s)
         parts = self._for_call()
+        until_ms = None if until is None else int(until.timestamp() * 1000)
+        options = {"by": by, "reason": reason, "strict": strict, "until": until_ms, "min_available": min_available}
 
         async def attempt(*, dry_run: bool) -> Effect:
-            body = traffic.encode_override(
-                target, parts.region_id, by, reason, until, dry_run=dry_run, min_available=min_available
-            )
+            body = traffic.encode_override(target, parts.region_id, {**options, "dry_run": dry_run})
             call = traffic.override_call(parts.factory, traffic.PULL_OUT_PATH, target, body, dry_run=dry_run)
             return await parts.connection.call(call)
 
@@ -239,14 +243,17 @@ class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, K
             await parts.runtime.wait(parts.runtime.stopping, pause_s)
             parts.runtime.check_usable()
 
-    async def bring_back(self, target: Target, *, by: str, reason: str, dry_run: bool = False) -> Effect:
-        """End the pull-out of ``target`` that has the same ``by``, or all its pull-outs if there is no such one.
+    async def bring_back(
+        self, target: Target, *, by: str, reason: str, dry_run: bool = False, strict: bool = True, all: bool = False
+    ) -> Effect:
+        """End the pull-out of ``target`` that has the same ``by``. With ``all``, also end those of other authors.
 
-        Instances that another pull-out also covers stay out, with a warning.
-        Options and errors are as in ``pull_out``.
+        Raises ``InvalidInput`` if that ends nothing, and other authors keep the target out. Instances that another
+        pull-out also covers stay out, with a warning. Other options and errors are as in ``pull_out``.
         """
         parts = self._for_call()
-        body = traffic.encode_override(target, parts.region_id, by, reason, None, dry_run=dry_run)
+        options = {"by": by, "reason": reason, "dry_run": dry_run, "strict": strict, "all": all}
+        body = traffic.encode_override(target, parts.region_id, options)
         call = traffic.override_call(parts.factory, traffic.BRING_BACK_PATH, target, body, dry_run=dry_run)
         return await parts.connection.call(call)
 

@@ -305,11 +305,15 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
         dry_run: bool = False,
         min_available: int | None = None,
         wait_s: float = 0,
+        strict: bool = True,
     ) -> Effect:
         """Take instances out of traffic: one ``Instance``, or those of a ``Machine``, ``Zone`` or ``Group``.
 
         They keep their leases and stay out, even if they register again, until ``bring_back`` or the time ``until``.
         ``dry_run`` only reports the effect. Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
+
+        A target that matches nothing raises ``InvalidInput``, and so does an instance that ``artemis bridge`` has
+        copied from another registry. ``strict=False`` drains the former in advance, and of the latter only the copy.
 
         With ``min_available``, the pull-out applies only if each service that loses an instance keeps that many
         available ones. It waits up to ``wait_s`` seconds for that, and then raises ``BelowMinimum``.
@@ -324,17 +328,22 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
                 dry_run=dry_run,
                 min_available=min_available,
                 wait_s=wait_s,
+                strict=strict,
             )
         )
 
-    def bring_back(self, target: Target, *, by: str, reason: str, dry_run: bool = False) -> Effect:
-        """End the pull-out of ``target`` that has the same ``by``, or all its pull-outs if there is no such one.
+    def bring_back(
+        self, target: Target, *, by: str, reason: str, dry_run: bool = False, strict: bool = True, all: bool = False
+    ) -> Effect:
+        """End the pull-out of ``target`` that has the same ``by``. With ``all``, also end those of other authors.
 
-        Instances that another pull-out also covers stay out, with a warning.
-        Options and errors are as in ``pull_out``.
+        Raises ``InvalidInput`` if that ends nothing, and other authors keep the target out. Instances that another
+        pull-out also covers stay out, with a warning. Other options and errors are as in ``pull_out``.
         """
         return run_sync(
-            ClientOperations.bring_back(cast(_Operations, self), target, by=by, reason=reason, dry_run=dry_run)
+            ClientOperations.bring_back(
+                cast(_Operations, self), target, by=by, reason=reason, dry_run=dry_run, strict=strict, all=all
+            )
         )
 
     def history(

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator
-from datetime import datetime
+from collections.abc import Callable, Iterator, Mapping
 
 import msgspec
 
@@ -24,7 +23,7 @@ MINIMUM_POLL_S = 1.0
 
 
 class Machine(msgspec.Struct, frozen=True, omit_defaults=True):
-    """All instances at this address: their ``ip``, or else their URL's host. ``region_id`` defaults to the client's."""
+    """All instances at this address: their ``ip``, or else their URL's host."""
 
     ip: str
     region_id: str | None = None
@@ -39,7 +38,10 @@ class Zone(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Group(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The instances of a service in one zone that name this group. Those that name none are in ``default``."""
+    """The instances of a service in one zone that name this group. Those that name none are in ``default``.
+
+    With an empty ``zone_id``, the node finds the group's only zone.
+    """
 
     service_id: str
     zone_id: str
@@ -48,7 +50,10 @@ class Group(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 Target = Instance | Machine | Zone | Group
-"""What ``pull_out`` and ``bring_back`` apply to. For an ``Instance``, only its IDs matter."""
+"""What ``pull_out`` and ``bring_back`` apply to. For an ``Instance``, only its IDs matter.
+
+The ``region_id`` of the others defaults to the client's. Without any, the node finds the region.
+"""
 
 
 class CoveredService(msgspec.Struct, frozen=True, rename="camel"):
@@ -196,17 +201,11 @@ def override_call(factory: CallFactory, path: str, target: Target, body: bytes, 
     return factory.new_call(f"{path.rpartition('/')[2]} of {target!r}", path, parse_effect, body, changes=not dry_run)
 
 
-def encode_override(
-    target: Target,
-    region_id: str | None,
-    by: str,
-    reason: str,
-    until: datetime | None,
-    *,
-    dry_run: bool,
-    min_available: int | None = None,
-) -> bytes:
-    """Encode a pull-out or bring-back. ``region_id`` applies to targets without one. Raises ``InvalidInput``."""
+def encode_override(target: Target, region_id: str | None, options: Mapping[str, object]) -> bytes:
+    """Encode a pull-out or bring-back, with those of its other fields in ``options`` that are not None.
+
+    ``region_id`` applies to targets without one. Raises ``InvalidInput``.
+    """
     if not isinstance(target, Target):
         raise InvalidInput("target", f"must be an Instance, Machine, Zone or Group, not {target!r}")
     if isinstance(target, Instance):
@@ -223,12 +222,8 @@ def encode_override(
             fields["all_services"] = True
         if region_id is not None:
             fields = {"region_id": region_id, **fields}
-    override = {type(target).__name__.lower(): fields, "by": by, "reason": reason, "dry_run": dry_run}
-    if until is not None:
-        override["until"] = int(until.timestamp() * 1000)
-    if min_available is not None:
-        override["min_available"] = min_available
-    return msgspec.json.encode(override)
+    given = {name: value for name, value in options.items() if value is not None}
+    return msgspec.json.encode({type(target).__name__.lower(): fields, **given})
 
 
 def check_minimum_options(min_available: int | None, wait_s: float) -> None:

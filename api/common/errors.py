@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from artemis.errors import ArtemisError
+from artemis.common.overrides import with_advice
+from artemis.errors import ArtemisError, ReasonCode
 
 
 class Unauthenticated(ArtemisError):
@@ -102,3 +103,8 @@ class UndoConflict(StateConflict):
     """A key has changed since the revision that is to be undone."""
 
     code: ClassVar[str] = "conflict"
+
+
+def guard_refusal(cause: str, reason_code: ReasonCode) -> Rejected:
+    """The refusal of a guard. Its message ends with the field of the request that overrides the guard."""
+    return Rejected(with_advice(cause, reason_code, "http"), reason_code=reason_code)

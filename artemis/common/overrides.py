@@ -18,7 +18,8 @@ class Override(NamedTuple):
     """The field of a request that switches a guard off. Python's argument and the command's flag have its name."""
 
     field: str
-    value: bool
+    value: bool | None
+    """None if the caller has to choose among several values."""
     effect: str
     """What the write then does. It completes a sentence that begins with "To"."""
 
@@ -27,6 +28,10 @@ OVERRIDES: dict[ReasonCode, Override] = {
     "no-match": Override("strict", False, "make the change anyway"),
     "bridged-instance": Override("strict", False, "drain only the copy"),
     "other-author": Override("all", True, "end theirs"),
+    "ambiguous-region": Override("region_id", None, "choose one"),
+    "ambiguous-zone": Override("zone_id", None, "choose a zone"),
+    "staged-weights": Override("force", True, "discard them"),
+    "empty-group": Override("force", True, "promote it anyway"),
 }
 
 
@@ -45,13 +50,14 @@ def with_advice(message: str, reason_code: ReasonCode | None, entrance: Entrance
 
 def _advice(override: Override, entrance: Entrance) -> str:
     field, value, effect = override
-    match entrance:
-        case "http":
-            way = f'send "{field}": {"true" if value else "false"}'
-        case "python":
-            way = f"pass {field}={value}"
-        case "command":
-            way = f"use --{field}" if value else f"use --no-{field}"
-        case "console":
-            way = "tick the box below"
-    return f". To {effect}, {way}"
+    if value is None:
+        noun = field.removesuffix("_id")
+        ways = {"http": f"set {field}", "python": f"pass {field}", "command": f"use --{noun}", "console": "name it"}
+    else:
+        ways = {
+            "http": f"set {field} to {str(value).lower()}",
+            "python": f"pass {field}={value}",
+            "command": f"use --{field}" if value else f"use --no-{field}",
+            "console": "follow the link below",
+        }
+    return f". To {effect}, {ways[entrance]}"

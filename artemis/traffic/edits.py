@@ -194,6 +194,14 @@ class RoutesAre(Precondition, frozen=True, tag=62):
     checksum: int
 
 
+class OperationsAre(Precondition, frozen=True, tag=63):
+    """The condition that ``Traffic.authors_on`` has this result for a canonical target."""
+
+    since_format = 14
+    target: Target
+    authors: tuple[tuple[str, str], ...]
+
+
 class SetRetention(Command, frozen=True, tag=8):
     """Store the bounds of the operation log."""
 

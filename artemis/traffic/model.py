@@ -115,8 +115,11 @@ class TrafficOperation(msgspec.Struct, frozen=True, array_like=True, gc=False, f
     until_ms: int | None = None
     """Expiry on the lease clock."""
 
+    def is_by(self, operator_id: str) -> bool:
+        return canonical(self.by.operator_id) == canonical(operator_id)
+
     def is_pull_out_by(self, operator_id: str) -> bool:
-        return self.name == PULL_OUT and canonical(self.by.operator_id) == canonical(operator_id)
+        return self.name == PULL_OUT and self.is_by(operator_id)
 
 
 class Operations(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):

@@ -28,6 +28,7 @@ from artemis.traffic.edits import (
     End,
     Manage,
     ManageWithMinimum,
+    OperationsAre,
     PutGroup,
     PutLogical,
     RoutesAre,
@@ -125,7 +126,7 @@ class Traffic(Part):
     name = "management"
     since_format = 4
     commands = (Manage, ManageWithMinimum, SetRetention)
-    conditions = (RoutesAre,)
+    conditions = (RoutesAre, OperationsAre)
     steps = (Manage,)
 
     def __init__(self, state: State) -> None:
@@ -192,6 +193,10 @@ class Traffic(Part):
     def operations_on(self, target: Target) -> list[Operations]:
         """The operations in effect on a canonical target and on its aliases."""
         return [self.operations[each] for each in self.aliases(target) if self.is_out(each)]
+
+    def authors_on(self, target: Target) -> tuple[tuple[str, str], ...]:
+        """The name and the operator of each of the ``operations_on`` a canonical target."""
+        return tuple((each.name, each.by.operator_id) for row in self.operations_on(target) for each in row.operations)
 
     def is_out(self, target: Target) -> bool:
         """Whether a canonical target has an operation that is in effect."""
@@ -268,7 +273,9 @@ class Traffic(Part):
     def _writes_reserved(self, command: Manage) -> bool:
         return any(isinstance(edit, PutLogical) and self._reserved.covers(edit.instance.key) for edit in command.edits)
 
-    def holds(self, condition: RoutesAre, state: State) -> bool:
+    def holds(self, condition: RoutesAre | OperationsAre, state: State) -> bool:
+        if isinstance(condition, OperationsAre):
+            return self.authors_on(condition.target) == condition.authors
         return self.routing.checksum_of(condition.service_id) == condition.checksum
 
     def plan(self, step: Manage, plan: Plan, state: State) -> RefusalReason | None:

@@ -6,7 +6,7 @@ import pytest
 
 from artemis import snapshot
 from artemis.api.service.traffic import effects
-from artemis.api.service.traffic.coverage import Coverage
+from artemis.api.service.traffic.coverage import Coverage, covers_any
 from artemis.catalog.part import Catalog
 from artemis.catalog.worker_ids import worker_instance, worker_prefix
 from artemis.checks.commands import CheckedRegistration, RegisterChecked
@@ -110,7 +110,7 @@ def test_effects_and_candidates_are_those_of_a_scan(seed, monkeypatch):
 
         def report(target=target, was_out=was_out, is_out=is_out):
             effect = finish(effects.measure(registry, None, target, None, was_out=was_out, is_out=is_out))
-            return effect, finish(effects.covers_any(registry, target))
+            return effect, finish(covers_any(registry, target))
 
         reported = report()
         with monkeypatch.context() as patch:
@@ -147,7 +147,7 @@ def test_the_work_of_a_drain_does_not_grow_with_the_service(target):
         )
 
         def drain():
-            assert finish(effects.covers_any(replica.registry, target))
+            assert finish(covers_any(replica.registry, target))
             for command, is_out in (ManageWithMinimum(pull_out(target), target, 1), True), (bring_back(target), False):
                 replica.propose(command)
                 effect = finish(

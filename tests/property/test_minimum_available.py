@@ -59,7 +59,7 @@ def is_covered(instance, target):
 
 async def send_together(cluster, apis, round_, minimum):
     def send(node_id, target):
-        body = orjson.dumps({target[0]: target[1], "min_available": minimum, **ANN})
+        body = orjson.dumps({target[0]: target[1], "min_available": minimum, "strict": False, **ANN})
         return apis[node_id].sending(
             "POST", "/api/pull-out", content=body, headers={"content-type": "application/json"}
         )

@@ -233,8 +233,9 @@ class Site:
     def _through_apply(self, row, dry_run):
         file = self.directory / "definitions.json"
         file.write_bytes(orjson.dumps(row.apply))
-        code, out, err = self.run(f"apply {file} --set tests {AUTHOR_FLAGS}" + " --dry-run" * dry_run)
-        return Verdict(code == 0, " ".join((out + err).split()))
+        code, out, err = self.run(f"apply -f {file} --set tests {AUTHOR_FLAGS}" + " --dry-run" * dry_run)
+        # A dry run that finds differences exits with 1.
+        return Verdict(code == 0 or (dry_run and code == 1), " ".join((out + err).split()))
 
 
 def command_of(line):

@@ -84,7 +84,7 @@ class Api:
 def pull_out(api: Api, service_id: str, instance_id: str, region_id: str = "local") -> None:
     """Take an instance out of traffic."""
     target = {"region_id": region_id, "service_id": service_id, "instance_id": instance_id}
-    answer = api.post("/api/pull-out", {"instance": target, "by": "ann", "reason": "a test"})
+    answer = api.post("/api/pull-out", {"instance": target, "by": "ann", "reason": "a test", "strict": False})
     assert answer.status_code == 200, answer.text
 
 

@@ -107,7 +107,7 @@ SETUP = [
     post("registry/register", {"instances": [snake_instance("billing-job", "a", lease_ttl_ms=1_000)]}),
     post("registry/register", {"instances": [order("a"), order("b", group_id="next"), order("c", checks=TTL_CHECK)]}),
     post("registry/register.json", {"instances": [java("a"), java("b")]}),
-    operate("pull-out", machine={"ip": "10.9.9.9"}),
+    operate("pull-out", machine={"ip": "10.9.9.9"}, strict=False),
     operate("rules/set", **weights("split", stable=9, next=1)),
     operate("rules/set", **weights("split", stable=8, next=2)),
     operate("rules/set", **weights("split", stable=5, next=5), stage=True),

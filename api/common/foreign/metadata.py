@@ -8,6 +8,8 @@ from artemis.catalog.worker_ids import WORKER_OF
 from artemis.consul.registrations import LEASED
 from artemis.model import Instance
 
+BRIDGE_METADATA = "artemis_bridge"
+"""The key that marks a copy made by ``artemis bridge``, in either registry. Its value is the name of the bridge."""
 INTERNAL_METADATA = frozenset((EUREKA_FIELDS, LEASED, WORKER_OF))
 """Metadata keys that no view shows."""
 

@@ -19,11 +19,11 @@ from typing import NamedTuple
 
 import msgspec
 
+from artemis.api.common.foreign.metadata import BRIDGE_METADATA
 from artemis.client import AsyncArtemisClient
 from artemis.model import ForeignRegistration, Instance, canonical
 
-MARKER = "artemis_bridge"
-"""Metadata key of a copy, on either side. Its value is the name of the bridge."""
+MARKER = BRIDGE_METADATA
 DIGEST = "artemis_bridge_digest"
 """Metadata key of a copy, with the digest of its original. It tells a restarted bridge if the copy is current."""
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def traffic_options(*, strict: bool) -> Callable[[Any], Any]:
-    """The options that ``change_traffic`` reads. ``strict`` is the default of ``--strict``."""
+    """The options of every change of traffic. ``strict`` is the default of ``--strict``."""
     return combine(
         click.option("--reason", metavar="TEXT", type=not_blank, required=True, help="The reason, for the history."),
         click.option("--by", metavar="NAME", help="Your name, for the history. [default: your user name]"),
@@ -49,7 +49,6 @@ def change_traffic(
     ``done`` precedes the summary, such as "pulled out". In a terminal, the operator must type ``name`` to confirm a
     change that leaves a service without available instances. Scripts only get the warning.
     """
-    what = {**what, "strict": True} if params["strict"] else what
     if is_interactive() and not params["yes"] and not params["dry_run"]:
         preview = submit(path, what, {**params, "dry_run": True}).content
         if preview.get("needs_confirmation"):

@@ -18,7 +18,6 @@ from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.admin.common import read_flag, report, wait_for_read
 from artemis.api.protocols.admin.reports import DEFAULT_LIMIT
 from artemis.api.protocols.admin.schemas import HistoryGap
-from artemis.api.protocols.admin.traffic import target_fields
 from artemis.api.protocols.common.bodies import Fields, to_fields
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.event_filters import EventFilter, Position, format_position, parse_position
@@ -39,6 +38,7 @@ from artemis.api.service.history.outages.model import Outage
 from artemis.api.service.outages.listing import OutageQuery
 from artemis.api.service.reports.inventory import ROWS_MAX
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
+from artemis.api.service.traffic.target_fields import target_fields
 from artemis.errors import InvalidInput
 from artemis.model import canonical
 from artemis.outages.dismissals import Dismissal

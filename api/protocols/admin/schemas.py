@@ -14,6 +14,7 @@ from artemis.api.http.readers import ReaderProtocol
 from artemis.api.protocols.common.watchers import Listener
 from artemis.api.service.event_filters import ActorInfo
 from artemis.api.service.findings import HealthFinding
+from artemis.api.service.traffic.target_fields import TargetFields
 from artemis.checks.definitions import Outcome
 from artemis.model import Verdict
 
@@ -26,7 +27,6 @@ Truncated = Annotated[bool, Meta(description="Whether the list was truncated.")]
 OperationName = Annotated[
     str, Meta(description="The operation's name, if it was made through the Java server's management API.")
 ]
-TargetKind = Literal["instance", "machine", "zone", "group"]
 
 
 class Order(Struct, kw_only=True):
@@ -38,18 +38,6 @@ class Order(Struct, kw_only=True):
     at: Millis
     until: Millis | None = None
     actor: ActorInfo | UnsetType = UNSET
-
-
-class TargetFields(Struct):
-    """The target of a pull-out."""
-
-    target: TargetKind
-    region_id: str
-    zone_id: str | None = None
-    service_id: str | None = None
-    instance_id: str | UnsetType = UNSET
-    group_id: str | UnsetType = UNSET
-    ip: str | UnsetType = UNSET
 
 
 class OutOfTraffic(TargetFields, kw_only=True):

@@ -29,7 +29,9 @@ from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.context import CallContext
 from artemis.api.service.event_filters import ActorInfo
+from artemis.api.service.traffic.locating import Wanted
 from artemis.api.service.traffic.service import UNTIL_MS_MAX, Intent
+from artemis.api.service.traffic.target_fields import target_fields
 from artemis.errors import InvalidInput
 from artemis.model import canonical
 from artemis.traffic.minimum import WORK_MAX
@@ -45,6 +47,16 @@ By = Annotated[str, Meta(pattern=r"\S", max_length=200, description="The person 
 DryRun = Annotated[bool, Meta(description="Report the effect, but change nothing.")]
 # Unset by default, so that this field does not change the ``idempotency_key`` of requests that omit it.
 Strict = Annotated[bool, Meta(description="Fail instead of warning if a name matches nothing.")] | UnsetType
+StrictByDefault = (
+    Annotated[
+        bool,
+        Meta(
+            description="True by default: fail if the target matches nothing, or if a pull-out would miss the callers"
+            " of a bridged registry."
+        ),
+    ]
+    | UnsetType
+)
 MinAvailable = (
     Annotated[
         int,
@@ -56,10 +68,8 @@ MinAvailable = (
     ]
     | UnsetType
 )
-Region = (
-    Annotated[str, Meta(description="By default that of the node, or the one that the service is imported from.")]
-    | UnsetType
-)
+_FOUND_BY_NODE = "If omitted or empty, the node finds it. Required if there are several."
+Region = Annotated[str, Meta(description=_FOUND_BY_NODE)] | UnsetType
 
 
 class OneInstance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -74,10 +84,7 @@ class Machine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """All instances with this address, of all services. An instance without `ip` has its URL's host as its address."""
 
     ip: Name
-    region_id: (
-        Annotated[str, Meta(description="By default that of its instances. Required if they are in several regions.")]
-        | UnsetType
-    ) = UNSET
+    region_id: Region = UNSET
 
 
 class ServiceZone(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -89,17 +96,17 @@ class ServiceZone(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     region_id: Region = UNSET
 
 
-class ServiceGroup(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ServiceGroup(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """All instances of a service in one zone that name this group. Those that name none are in `default`."""
 
     service_id: Name
-    zone_id: Annotated[str, Meta(description="Empty for instances without a zone.")]
+    zone_id: Annotated[str, Meta(description=_FOUND_BY_NODE)] = ""
     group_id: Name
     region_id: Region = UNSET
 
 
-# ``RuleChange`` and ``BringBack`` have no common base class, because inheriting would reorder the fields and so change
-# each request's idempotency key.
+# ``RuleChange`` and ``TargetChange`` have no common base class, because inheriting would reorder the fields and so
+# change each request's idempotency key.
 class RuleChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A route rule of a service, with the author and the reason of a change."""
 
@@ -111,7 +118,7 @@ class RuleChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     strict: Strict = UNSET
 
 
-class BringBack(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class TargetChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Exactly one of `instance`, `machine`, `zone` and `group`, with the author and the reason."""
 
     instance: OneInstance | UnsetType = UNSET
@@ -121,10 +128,16 @@ class BringBack(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     reason: Reason
     by: By
     dry_run: DryRun = False
-    strict: Strict = UNSET
+    strict: StrictByDefault = UNSET
 
 
-class PullOut(BringBack, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class BringBack(TargetChange, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Exactly one of `instance`, `machine`, `zone` and `group`, with the author and the reason."""
+
+    all: Annotated[bool, Meta(description="Also end the pull-outs of other authors.")] | UnsetType = UNSET
+
+
+class PullOut(TargetChange, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Exactly one of `instance`, `machine`, `zone` and `group`. It expires at `until` or after `duration_ms`."""
 
     until: (
@@ -165,15 +178,22 @@ async def pull_out(deps: Dependencies, request: DialectRequest) -> ApiResponse:
         except InvalidInput as exc:
             raise bad_request(exc.message) from exc
     minimum = None if body.min_available is UNSET else body.min_available
+    wanted = _wanted(deps, body)
+    call, intent = intent_of(deps, request, body, "pull-out", "create")
     try:
-        return await _change(deps, request, body, out=True, duration_ms=duration_ms, min_available=minimum)
+        effect = await deps.layer.traffic.pull_out(call, wanted, intent, duration_ms=duration_ms, min_available=minimum)
     except BelowMinimum as exc:
         return _below_minimum_response(deps, request, exc)
+    return respond(deps.node, request, to_fields(effect), "linearizable")
 
 
 async def bring_back(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """End the author's own pull-out of a target or, if there is none, all its pull-outs."""
-    return await _change(deps, request, await parse_body(request, deps.settings, BringBack), out=False)
+    """End the author's own pull-out of a target, or all its pull-outs."""
+    body = await parse_body(request, deps.settings, BringBack)
+    wanted = _wanted(deps, body)
+    call, intent = intent_of(deps, request, body, "bring-back", "create")
+    effect = await deps.layer.traffic.bring_back(call, wanted, intent, ends_all=body.all is True)
+    return respond(deps.node, request, to_fields(effect), "linearizable")
 
 
 async def list_traffic(deps: Dependencies, request: DialectRequest) -> ApiResponse:
@@ -208,30 +228,6 @@ async def list_traffic(deps: Dependencies, request: DialectRequest) -> ApiRespon
     return report(request, read, fields)
 
 
-async def _change(
-    deps: Dependencies,
-    request: DialectRequest,
-    body: BringBack,
-    *,
-    out: bool,
-    duration_ms: int | None = None,
-    min_available: int | None = None,
-) -> ApiResponse:
-    target = _target(deps, body)
-    call, intent = intent_of(deps, request, body, "pull-out" if out else "bring-back", "create")
-    names_region = body.machine is UNSET or body.machine.region_id is not UNSET
-    effect = await deps.layer.traffic.change(
-        call,
-        target,
-        intent,
-        out=out,
-        names_region=names_region,
-        duration_ms=duration_ms,
-        min_available=min_available,
-    )
-    return respond(deps.node, request, to_fields(effect), "linearizable")
-
-
 def _below_minimum_response(deps: Dependencies, request: DialectRequest, error: BelowMinimum) -> ApiResponse:
     """Respond with HTTP 409, even in the API dialects that report errors with status 200.
 
@@ -253,15 +249,17 @@ def _below_minimum_response(deps: Dependencies, request: DialectRequest, error: 
     return ApiResponse(body, "condition-failed", node_status, layer.catalog.revision, None, NOT_APPLIED, status)
 
 
-def _target(deps: Dependencies, body: BringBack) -> Target:
+def _wanted(deps: Dependencies, body: TargetChange) -> Wanted:
     named = [each for each in (body.instance, body.machine, body.zone, body.group) if each is not UNSET]
     if len(named) != 1:
         raise bad_request(f"body: must have exactly one of instance, machine, zone, group, not {len(named)}")
-    target = named[0]
-    region_id = target.region_id
-    if region_id is UNSET:
-        imported_from = deps.layer.traffic.imported_from(getattr(target, "service_id", None) or "")
-        region_id = imported_from or deps.settings.region_id
+    target = _target(named[0])
+    default_region = deps.layer.traffic.imported_from(target.service_id) or deps.settings.region_id
+    return Wanted(target, default_region, has_empty_region=named[0].region_id == "")
+
+
+def _target(target: OneInstance | Machine | ServiceZone | ServiceGroup) -> Target:
+    region_id = "" if target.region_id is UNSET else target.region_id
     match target:
         case Machine():
             return Target("server", region_id, name=target.ip)
@@ -292,7 +290,7 @@ def _pull_out_fields(deps: Dependencies, stored: Operations) -> Fields:
 
 
 def intent_of(
-    deps: Dependencies, request: DialectRequest, body: BringBack | RuleChange, action: str, label: str
+    deps: Dependencies, request: DialectRequest, body: TargetChange | RuleChange, action: str, label: str
 ) -> tuple[CallContext, Intent]:
     """Build the call context and the options of a traffic change. ``label`` names it in the operation log."""
     request.audit_fields = lambda: msgspec.to_builtins(body)
@@ -300,15 +298,9 @@ def intent_of(
     call = write_context(deps, request, if_conditional=refusal)
     by = deps.layer.traffic.author(call, body.by, body.reason, label)
     read = deps.options.read(request) if body.dry_run else None
-    return call, Intent(by, (action, body), body.dry_run, read, strict=body.strict is True)
-
-
-def target_fields(target: Target) -> schemas.TargetFields:
-    """Describe a target in the terms of a ``pull-out`` request."""
-    kind: schemas.TargetKind = "machine" if target.kind == "server" else target.kind
-    name_field = {"instance": "instance_id", "machine": "ip", "group": "group_id"}.get(kind)
-    name = {} if name_field is None else {name_field: target.name}
-    return schemas.TargetFields(kind, target.region_id, target.zone_id or None, target.service_id or None, **name)
+    # Route rules are usually set before their groups have instances.
+    strict = isinstance(body, TargetChange) if body.strict is UNSET else body.strict
+    return call, Intent(by, (action, body), body.dry_run, read, strict=strict)
 
 
 def _parse_cursor(text: str) -> tuple[int, int]:

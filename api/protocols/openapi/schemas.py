@@ -17,11 +17,12 @@ from msgspec import Meta, Struct, defstruct, structs
 from artemis import model
 from artemis.api.common.checks.specs import CheckSpec
 from artemis.api.common.endpoints import PORT_MAX
-from artemis.api.protocols.admin.schemas import INT64, CheckState, Millis, OperationName, Revision, TargetFields
+from artemis.api.protocols.admin.schemas import INT64, CheckState, Millis, OperationName, Revision
 from artemis.api.service.event_filters import ActorInfo
 from artemis.api.service.history import model as events
 from artemis.api.service.reports.diagnosis import FindingCode
 from artemis.api.service.reports.inventory import InstanceState
+from artemis.api.service.traffic.target_fields import TargetFields
 from artemis.api.service.validation import InstanceRef, InstanceSpec
 from artemis.checks import definitions
 from artemis.checks.definitions import CheckType

@@ -65,6 +65,7 @@ from artemis.catalog.alarms import node_name_of
 from artemis.catalog.commands import Unregister
 from artemis.checks.commands import RegisterChecked
 from artemis.checks.definitions import address_fields
+from artemis.common.overrides import with_advice
 from artemis.coordination.commands import SetElection
 from artemis.coordination.model import primary_lock
 from artemis.errors import InvalidInput
@@ -286,7 +287,9 @@ class ObjectPlanner:
             return Comparison(warnings=warnings)
         if planner.discards_staged(weights):
             if not (self._force or is_drain):
-                raise Rejected(f"the rule {shown(rule.name)} {STAGED_WEIGHTS}")
+                # Only ``artemis apply`` sends this request, and it prints each problem as it is.
+                cause = f"the rule {shown(rule.name)} {STAGED_WEIGHTS}"
+                raise Rejected(with_advice(cause, "staged-weights", "command"))
             warnings.append("this discards the staged weights of the rule")
 
         names = {key.name for key in sizes}

@@ -5,12 +5,13 @@ Otherwise the report of each drain would examine the whole service, and a rollin
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Iterable, Sequence
+from contextlib import aclosing
 from heapq import merge
 from itertools import chain, islice
 from typing import NamedTuple
 
-from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, slices
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE, MEDIUM_BATCH_SIZE, Slicer, chunks, slices, weight
 from artemis.catalog.part import Catalog
 from artemis.catalog.worker_ids import worker_prefix
 from artemis.model import Instance, InstanceKey, Record, is_serving
@@ -52,6 +53,43 @@ class Coverage:
                 # An instance can be in the index of machines twice: by its address, and by the host of its URL.
                 return index.in_order([record for key in set(keys) if (record := index.find(key)) is not None])
         return None
+
+
+Member = Record | Instance
+"""A registered instance, or a logical one."""
+
+
+def instance_of(member: Member) -> Instance:
+    return member.instance if isinstance(member, Record) else member
+
+
+async def candidates(registry: Registry, target: Target) -> AsyncGenerator[Sequence[Member], None]:
+    """Yield in batches what a canonical target would cover in any region or zone, and possibly more.
+
+    ``Traffic.covers`` decides. Other tasks run between batches.
+    """
+    coverage, slicer = Coverage(registry, target), Slicer(HEAVY_BATCH_SIZE)
+    for service_id in await coverage.services():
+        records: Sequence[Record] | None = coverage.records(service_id)
+        if records is None:
+            view = registry.whole_service(service_id)
+            records = () if view is None else view.all_records
+        logical = [row.instance for row in registry.traffic.routing.logical.of_service(service_id)]
+        members: list[Member] = [*records, *logical]
+        for chunk in chunks(members, HEAVY_BATCH_SIZE):
+            # Pull-outs apply to the imported service, not to its failover records.
+            yield [each for each in chunk if not (isinstance(each, Record) and each.source == "failover")]
+            await slicer.spend(sum(map(weight, chunk)))
+        await slicer.spend()
+
+
+async def covers_any(registry: Registry, target: Target) -> bool:
+    """Whether a canonical target covers an instance."""
+    async with aclosing(candidates(registry, target)) as batches:
+        async for batch in batches:
+            if any(registry.traffic.covers(target, instance_of(each), each.key) for each in batch):
+                return True
+    return False
 
 
 class Remainder(NamedTuple):

@@ -16,6 +16,7 @@ from artemis.api.service.event_filters import ActorInfo
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer
 from artemis.api.service.traffic.availability import Availability, AvailableCount, availability_batches, describe
 from artemis.api.service.traffic.coverage import Coverage, Remainder, remainder_of
+from artemis.api.service.traffic.target_fields import TargetFields, target_fields
 from artemis.api.service.traffic.unmatched import explain_unmatched
 from artemis.catalog.part import Catalog
 from artemis.catalog.worker_ids import configured_id
@@ -82,6 +83,9 @@ class ExistingPullOut(Struct, frozen=True):
     reason: str | None
     at: Annotated[int, Meta(description="Milliseconds since 1970-01-01 UTC.", extra_json_schema={"format": "int64"})]
     actor: ActorInfo | UnsetType = UNSET
+    other_target: Annotated[
+        TargetFields | UnsetType, Meta(description="Its target, unless that is the target of the request.")
+    ] = UNSET
 
 
 class Effect(Struct, frozen=True):
@@ -280,30 +284,20 @@ async def measure(
         urgent.append(TrafficWarning("already-out", f"The {describe(target)} was already pulled out."))
     elif not was_out and not is_out:
         urgent.append(TrafficWarning("not-out", f"The {describe(target)} had no pull-out of its own."))
-    existing = list(islice(_existing(registry, pulled_out), PULL_OUTS_SHOWN))
+    existing = list(islice(_existing(registry, key, pulled_out), PULL_OUTS_SHOWN))
     warnings = bounded(chain(urgent, others))
     return Effect(services.summary(), services.first(), warnings, bool(services.losing_all), existing or UNSET)
 
 
-def _existing(registry: Registry, targets: Iterable[Target]) -> Iterator[ExistingPullOut]:
+def _existing(registry: Registry, requested: Target, targets: Iterable[Target]) -> Iterator[ExistingPullOut]:
     # Several targets may be aliases of one stored row, because an instance need not name its region.
     rows = {row.target: row for target in targets for row in registry.traffic.operations_on(target)}
+    aliases = registry.traffic.aliases(requested)
     for row in rows.values():
+        other = UNSET if row.target.canonical in aliases else target_fields(row.target)
         for each in row.operations:
-            by = each.by
-            yield ExistingPullOut(describe(row.target), by.operator_id, by.reason, by.at_ms, ActorInfo.of(by.actor))
-
-
-async def covers_any(registry: Registry, target: Target) -> bool:
-    """Whether a canonical target covers an instance. Unlike ``measure``, this stops at the first."""
-    slicer = Slicer(HEAVY_BATCH_SIZE)
-    coverage = Coverage(registry, target)
-    for service_id in await coverage.services():
-        async for (batch,) in availability_batches(registry, None, service_id, {}, only=coverage.records(service_id)):
-            if any(target in each.targets for each in batch):
-                return True
-            await slicer.spend(len(batch))
-    return False
+            by, actor = each.by, ActorInfo.of(each.by.actor)
+            yield ExistingPullOut(describe(row.target), by.operator_id, by.reason, by.at_ms, actor, other)
 
 
 def none_available(registry: Registry, service_id: str, pulled_out: Target | None = None) -> TrafficWarning:

@@ -1,21 +1,20 @@
-"""What a pull-out or bring-back does to the pull-outs that its target already has, and where a machine is."""
+"""The guards of a pull-out or bring-back, and what it does to the pull-outs that its target already has."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import aclosing
 
-from msgspec.structs import replace
-
-from artemis.api.common.errors import Rejected
+from artemis.api.common.errors import Rejected, guard_refusal
+from artemis.api.common.foreign.metadata import BRIDGE_METADATA
 from artemis.api.common.text import shown
 from artemis.api.service.event_filters import actor_suffix
-from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 from artemis.api.service.traffic.availability import describe
+from artemis.api.service.traffic.coverage import candidates
 from artemis.api.service.traffic.effects import TrafficWarning
-from artemis.catalog.machines import canonical_address, machine_of
 from artemis.consul.migration import NODE_MAINTENANCE
 from artemis.consul.sweep import SERVICE_MAINTENANCE
-from artemis.model import canonical
+from artemis.model import Record, is_serving
 from artemis.registry import Registry
 from artemis.traffic.edits import End
 from artemis.traffic.model import PULL_OUT, Author, Target, TrafficOperation
@@ -24,7 +23,7 @@ from artemis.traffic.part import owner_of
 
 PULL_OUTS_MAX = 100
 """How many authors may have a pull-out of one target."""
-REGIONS_SHOWN = 10
+AUTHORS_SHOWN = 10
 _MAINTENANCE = frozenset({SERVICE_MAINTENANCE, NODE_MAINTENANCE})
 """Names of the pull-outs that store Consul's maintenance mode."""
 
@@ -50,28 +49,68 @@ def check_replacement(registry: Registry, target: Target, by: Author, duration_m
     return warnings
 
 
+async def refuse_bridged(registry: Registry, target: Target) -> None:
+    """Raise ``Rejected`` if a canonical target covers the copy of an instance that serves in an old registry."""
+    marker = BRIDGE_METADATA.encode()
+    async with aclosing(candidates(registry, target)) as batches:
+        async for batch in batches:
+            for record in batch:
+                # Searching the encoded form spares decoding all the other instances.
+                if not isinstance(record, Record) or record.source != "own" or marker not in record.encoded:
+                    continue
+                instance = record.instance
+                bridge = (instance.metadata or {}).get(BRIDGE_METADATA)
+                if bridge and is_serving(instance) and registry.traffic.covers(target, instance, record.key):
+                    raise guard_refusal(
+                        f"Instance {shown(instance.instance_id)} of {shown(instance.service_id)} is a copy from the"
+                        f" registry {shown(bridge)}, whose callers would still get it. Drain it there."
+                        " Nothing was changed",
+                        "bridged-instance",
+                    )
+
+
 def plan_bring_back(
-    target: Target, standing: Sequence[TrafficOperation], by: Author
+    target: Target, standing: Sequence[TrafficOperation], by: Author, *, ends_all: bool
 ) -> tuple[tuple[End, ...], list[TrafficOperation]]:
-    """The edits of a bring-back, and the ``standing`` pull-outs that it leaves."""
-    if any(each.is_pull_out_by(by.operator_id) for each in standing):
-        return (End(target, PULL_OUT),), [each for each in standing if not each.is_pull_out_by(by.operator_id)]
-    names = {each.name for each in standing}
-    if names & _MAINTENANCE and names - _MAINTENANCE:
+    """The edits of a bring-back, and the ``standing`` pull-outs that it leaves.
+
+    Raises ``Rejected`` if it would end none of them, because they are those of other authors.
+    """
+    own = [each for each in standing if each.is_pull_out_by(by.operator_id)]
+    ends = [End(target, PULL_OUT)] if own else []
+    others = [each for each in standing if each not in own]
+    if ends_all:
+        names = {each.name for each in standing}
+        # An ``End`` selects its author's pull-out if there is one, so those of others need a second.
+        if not (names & _MAINTENANCE and names - _MAINTENANCE):
+            return (*ends, End(target)), []
         # Undoing an operator's pull-out must not end the maintenance that the instance's owner has begun.
-        ends = tuple(End(target, name) for name in sorted(names - _MAINTENANCE))
-        return ends, [each for each in standing if each.name in _MAINTENANCE]
-    return (End(target),), []
+        ends += [End(target, name) for name in sorted({each.name for each in others} - _MAINTENANCE)]
+        return tuple(ends), [each for each in others if each.name in _MAINTENANCE]
+    if not own:
+        # The author may have rolled the group back, or have used Java's management API. These end by their names.
+        foreign = {each.name for each in standing if not each.is_by(by.operator_id)}
+        ends = [End(target, name) for name in sorted({each.name for each in standing} - foreign)]
+        others = [each for each in standing if each.name in foreign]
+    if others and not ends:
+        causes = "; ".join(map(_cause, others[:AUTHORS_SHOWN]))
+        if len(others) > AUTHORS_SHOWN:
+            causes += f"; and {len(others) - AUTHORS_SHOWN} more"
+        cause = f"{shown(by.operator_id)} has no pull-out of the {describe(target)}, which stays out: {causes}"
+        raise guard_refusal(f"{cause}. Nothing was changed", "other-author")
+    return tuple(ends), others
 
 
 def still_out(target: Target, staying: Sequence[TrafficOperation]) -> Iterator[TrafficWarning]:
     """A warning for each pull-out that a bring-back has left."""
     for each in staying:
-        if each.name in _MAINTENANCE:
-            cause = "it is in Consul's maintenance mode"
-        else:
-            cause = f"{_author(each)} has pulled it out for {_reason(each)}"
-        yield TrafficWarning("still-out", f"The {describe(target)} is still out: {cause}.")
+        yield TrafficWarning("still-out", f"The {describe(target)} is still out: {_cause(each)}.")
+
+
+def _cause(operation: TrafficOperation) -> str:
+    if operation.name in _MAINTENANCE:
+        return "it is in Consul's maintenance mode"
+    return f"{_author(operation)} has pulled it out for {_reason(operation)}"
 
 
 def ended_for_others(standing: Sequence[TrafficOperation], by: Author) -> list[TrafficWarning]:
@@ -79,7 +118,7 @@ def ended_for_others(standing: Sequence[TrafficOperation], by: Author) -> list[T
     return [
         TrafficWarning("ended", f"This ends the pull-out by {_author(each)} for {_reason(each)}.")
         for each in standing
-        if canonical(each.by.operator_id) != canonical(by.operator_id)
+        if not each.is_by(by.operator_id)
     ]
 
 
@@ -90,39 +129,3 @@ def _author(operation: TrafficOperation) -> str:
 
 def _reason(operation: TrafficOperation) -> str:
     return shown(operation.by.reason or operation.name)
-
-
-async def locate_machine(
-    registry: Registry, target: Target, *, out: bool, names_region: bool, is_retry: bool
-) -> Target:
-    """The machine as it is stored, and in its own region unless the request ``names_region``.
-
-    Raises ``Rejected`` if there are several such regions. They may be different machines with the same private address.
-    """
-    address = canonical_address(target.name)
-    if not names_region:
-        regions = await _regions_of_machine(registry, address, out=out)
-        if len(regions) == 1:
-            target = replace(target, region_id=regions[0])
-        elif regions and not is_retry:
-            names = ", ".join(map(shown, regions[:REGIONS_SHOWN]))
-            raise Rejected(
-                f"The {describe(target)} is in the regions {names}. Nothing was changed. Name each region in turn."
-            )
-    # An earlier pull-out may be stored under another spelling of an IPv6 address.
-    is_stored = ":" not in target.name or operations_on(registry, target)
-    return target if is_stored else replace(target, name=address)
-
-
-async def _regions_of_machine(registry: Registry, address: str, *, out: bool) -> list[str]:
-    """The regions of the instances at an address, or else of its pull-outs. A bring-back prefers the latter."""
-    traffic, stored, registered = registry.traffic, set[str](), set[str]()
-    async for chunk in slices(list(traffic.operations.regions)):
-        stored.update(each for each in chunk if Target("server", each, name=address) in traffic.operations)
-    async for records in slices(registry.candidates(Target("server", "", name=address)), MEDIUM_BATCH_SIZE):
-        own = [each for each in records if each.source == "own" and machine_of(each.instance) == address]
-        registered.update(each.key.region_id for each in own)
-    regions = (registered or stored) if out else (stored or registered)
-    if "" in regions and len(traffic.home_regions) == 1:  # a missing region is that of the members
-        regions = {each or traffic.home_regions[0] for each in regions}
-    return sorted(regions)

@@ -15,7 +15,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from artemis.access.scopes import ServiceScope
-from artemis.api.common.errors import Rejected
+from artemis.api.common.errors import Rejected, guard_refusal
 from artemis.api.common.text import counted, percent, shown
 from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.context import CallContext
@@ -62,7 +62,7 @@ from artemis.traffic.routes import ACTIVE, WEIGHTED, Route, fixed_weight, is_act
 from artemis.traffic.routing import Routing, ScopedName
 from artemis.traffic.weights import CANARY, TrafficSplit
 
-STAGED_WEIGHTS = "has staged weights, which this would discard. Release them first, or discard them with --force"
+STAGED_WEIGHTS = "has staged weights, which this would discard. Release them first"
 
 
 class RuleEffect(Struct, frozen=True):
@@ -168,7 +168,7 @@ class RuleService:
             if not force:
                 if not planner.has_available(group_id):
                     empty = f"Group {shown(group_id)} of {shown(service_id)} has no available instance."
-                    raise Rejected(f"{warnings[0].text if warnings else empty} To promote it anyway, use --force.")
+                    raise guard_refusal(f"{warnings[0].text if warnings else empty} Nothing was changed", "empty-group")
                 _check_staged(planner, name, weights, is_urgent=False)
             promoted = nonzero(weights)
             edits = await self.weight_edits(service_id, name, weights) + planner.rollbacks.end(promoted)
@@ -443,7 +443,7 @@ def _check_staged(planner: Planner, name: str, weights: Weights, *, is_urgent: b
     if not planner.discards_staged(weights):
         return []
     if not is_urgent:
-        raise Rejected(f"The rule {shown(name)} {STAGED_WEIGHTS}.")
+        raise guard_refusal(f"The rule {shown(name)} {STAGED_WEIGHTS}", "staged-weights")
     return [TrafficWarning("replaced", "This discards the staged weights of the rule.")]
 
 

@@ -17,7 +17,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from artemis.access.scopes import ServiceScope
-from artemis.api.common.errors import PermissionDenied, Rejected
+from artemis.api.common.errors import PermissionDenied, Rejected, guard_refusal
 from artemis.api.common.text import shown
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.read_limits import machines_in
@@ -27,16 +27,18 @@ from artemis.api.service.discovery.consistency import ReadConsistency, ReadOptio
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import slices
+from artemis.api.service.traffic.coverage import covers_any
 from artemis.api.service.traffic.edit_audit import audit_details
 from artemis.api.service.traffic.edit_limits import bounded_edits, check_cost, services_of
-from artemis.api.service.traffic.effects import Effect, TrafficWarning, bounded, covers_any, measure
+from artemis.api.service.traffic.effects import Effect, TrafficWarning, bounded, measure
+from artemis.api.service.traffic.locating import Wanted, locate
 from artemis.api.service.traffic.minimum import check_minimum
 from artemis.api.service.traffic.pull_outs import (
     check_replacement,
     ended_for_others,
-    locate_machine,
     operations_on,
     plan_bring_back,
+    refuse_bridged,
     still_out,
 )
 from artemis.api.service.traffic.sweeps import wait_for_sweep
@@ -48,8 +50,19 @@ from artemis.catalog.machines import canonical_address
 from artemis.errors import InvalidInput, Unavailable
 from artemis.model import canonical
 from artemis.outcomes import Managed, Transacted
-from artemis.traffic.edits import Begin, Edit, End, Manage, ManageWithMinimum, PutGroup, PutLogical, RoutesAre
-from artemis.traffic.model import PULL_OUT, Author, GroupKey, Operations, Target, TrafficOperation
+from artemis.part import Precondition
+from artemis.traffic.edits import (
+    Begin,
+    Edit,
+    End,
+    Manage,
+    ManageWithMinimum,
+    OperationsAre,
+    PutGroup,
+    PutLogical,
+    RoutesAre,
+)
+from artemis.traffic.model import PULL_OUT, Author, GroupKey, Operations, Target
 from artemis.traffic.routes import ACTIVE
 from artemis.traffic.routing import Routing
 
@@ -99,62 +112,105 @@ class TrafficService:
             raise InvalidInput("until", f"must be a time within the next 366 days, in milliseconds, not {until_ms}")
         return duration_ms
 
-    async def change(
+    async def pull_out(
         self,
         call: CallContext,
-        target: Target,
+        wanted: Wanted,
         intent: Intent,
         *,
-        out: bool,
-        names_region: bool,
         duration_ms: int | None = None,
         min_available: int | None = None,
     ) -> Effect:
-        """Pull a target out or bring it back, and report what that changes for clients.
+        """Pull a target out, and report what that changes for clients.
 
-        Unless the request ``names_region``, a machine is taken to be in the region of its instances. A pull-out raises
-        ``BelowMinimum`` if a service would lose an instance and keep fewer than ``min_available``. It is never
-        rejected for its cost.
+        Raises ``BelowMinimum`` if a service would lose an instance and keep fewer than ``min_available``. A pull-out is
+        never rejected for its cost.
         """
-        self._authorize_target(call, target)  # also in a dry run
+        self._authorize_target(call, wanted.target)  # also in a dry run
         await self.prepare(call, intent)
         registry, by = self._node.registry, intent.by
-        if out:
-            self._reject_failover_target(target.canonical)  # also in a dry run
-        is_retry = self.is_retry(call, intent)
-        if target.kind == "server":
-            target = await locate_machine(registry, target, out=out, names_region=names_region, is_retry=is_retry)
-        standing = operations_on(registry, target)
+        self._reject_failover_target(wanted.target.canonical)  # also in a dry run
+        target = await self._locate(call, wanted, intent, out=True)
+        command = _pull_out_command(target, by, duration_ms)
+        conditional = None if min_available is None else ManageWithMinimum(command, target, min_available)
+
         # A retry reports the effect of the first attempt.
-        was_out = not out if is_retry else bool(standing)
-        if intent.strict and not is_retry and not standing and not await covers_any(registry, target.canonical):
-            text = await explain_unmatched(registry, target, self.read_scope(call), pulling_out=out)
-            raise Rejected(f"{text} Nothing was changed. To accept a target without instances, add --no-strict.")
-
-        staying: list[TrafficOperation] = []
-        if out:
-            warnings = [] if is_retry else check_replacement(registry, target, by, duration_ms)
-            command = _pull_out_command(target, by, duration_ms)
-        else:
-            ends, staying = plan_bring_back(target, standing, by)
-            warnings = [] if is_retry else ended_for_others([each for each in standing if each not in staying], by)
-            command = Manage(ends, by)
-        if min_available is not None:
-            conditional = ManageWithMinimum(command, target, min_available)
-            if not is_retry:
+        was_out, warnings = False, []
+        if not self.is_retry(call, intent):
+            was_out = bool(operations_on(registry, target))
+            warnings = check_replacement(registry, target, by, duration_ms)
+            if intent.strict:
+                if not was_out:
+                    await self._require_match(call, target, out=True)
+                await refuse_bridged(registry, target.canonical)
+            if conditional is not None:
                 await check_minimum(self._node, conditional)
-            if not intent.dry_run:
-                await self._commit_with_minimum(call, conditional, intent.request)
-        elif not intent.dry_run:
-            await self._commit(call, command, intent.request)
 
+        if not intent.dry_run:
+            if conditional is None:
+                await self._commit(call, command, intent.request)
+            else:
+                await self._commit_with_minimum(call, conditional, intent.request)
+        effect = await self._measure(call, target, intent, was_out=was_out, is_out=True)
+        return replace(effect, warnings=bounded([*warnings, *effect.warnings]))
+
+    async def bring_back(self, call: CallContext, wanted: Wanted, intent: Intent, *, ends_all: bool = False) -> Effect:
+        """End the author's pull-out of a target, or all of them, and report what that changes for clients."""
+        self._authorize_target(call, wanted.target)  # also in a dry run
+        await self.prepare(call, intent)
+        by = intent.by
+        target = await self._locate(call, wanted, intent, out=False, author=None if ends_all else by.operator_id)
+        if intent.strict and not operations_on(self._node.registry, target) and not self.is_retry(call, intent):
+            await self._require_match(call, target, out=False)
+
+        async def attempt() -> Effect:
+            registry = self._node.registry
+            standing = operations_on(registry, target)
+            warnings: list[TrafficWarning] = []
+            if is_retry := self.is_retry(call, intent):
+                staying = standing
+                await wait_for_sweep(self._node, call.deadline)
+            else:
+                ends, staying = plan_bring_back(target, standing, by, ends_all=ends_all)
+                warnings = ended_for_others([each for each in standing if each not in staying], by)
+                if not intent.dry_run:
+                    # Without the condition, two bring-backs of one author at once would end the pull-outs of others.
+                    expected = OperationsAre(target.canonical, registry.traffic.authors_on(target.canonical))
+                    conditions = [expected] if registry.log_format >= expected.since_format else None
+                    await self._commit(call, Manage(ends, by), intent.request, conditions)
+                    staying = operations_on(self._node.registry, target)
+            was_out = is_retry or bool(standing)
+            effect = await self._measure(call, target, intent, was_out=was_out, is_out=bool(staying))
+            warnings += still_out(target, staying) if staying else effect.warnings
+            return replace(effect, warnings=bounded(warnings))
+
+        return await update(self._node, call, attempt)
+
+    async def _locate(
+        self, call: CallContext, wanted: Wanted, intent: Intent, *, out: bool, author: str | None = None
+    ) -> Target:
+        scope = self.read_scope(call)
+        try:
+            return await locate(self._node.registry, wanted, scope, out=out, author=author, strict=intent.strict)
+        except Rejected:
+            if not self.is_retry(call, intent):
+                raise
+            # The target has become ambiguous since the first attempt. A retry needs it only for its report.
+            return replace(wanted.target, region_id=wanted.target.region_id or wanted.default_region)
+
+    async def _require_match(self, call: CallContext, target: Target, *, out: bool) -> None:
+        """Raise ``Rejected`` unless ``target`` covers an instance."""
+        registry = self._node.registry
+        if not await covers_any(registry, target.canonical):
+            text = await explain_unmatched(registry, target, self.read_scope(call), pulling_out=out)
+            raise guard_refusal(f"{text} Nothing was changed", "no-match")
+
+    async def _measure(
+        self, call: CallContext, target: Target, intent: Intent, *, was_out: bool, is_out: bool
+    ) -> Effect:
         registry = self._node.registry  # a snapshot may have replaced the registry
-        if not out and not intent.dry_run:
-            staying = operations_on(registry, target)
-        is_out = out or bool(staying)
         effect = await measure(registry, self._filters, target, self.read_scope(call), was_out=was_out, is_out=is_out)
-        warnings = bounded([*warnings, *(still_out(target, staying) if staying else effect.warnings)])
-        return replace(effect, warnings=warnings, existing=effect.existing if intent.dry_run else UNSET)
+        return effect if intent.dry_run else replace(effect, existing=UNSET)
 
     def authorize(self, call: CallContext, service_id: str) -> None:
         """Raise ``PermissionDenied`` if the caller's token is limited to other services."""
@@ -202,7 +258,7 @@ class TrafficService:
         """Raise ``Rejected`` if a strict request names something that does not exist."""
         unmatched = [each.text for each in warnings if each.code == "no-match"]
         if unmatched and intent.strict and not self.is_retry(call, intent):
-            raise Rejected(f"{' '.join(unmatched)} Nothing was changed.")
+            raise guard_refusal(f"{' '.join(unmatched)} Nothing was changed", "no-match")
 
     def routes_now(self, service_id: str) -> RoutesAre:
         """The condition that the routes of a service (canonical id) are still as this node has them now."""
@@ -334,7 +390,7 @@ class TrafficService:
         await wait_for_sweep(self._node, call.deadline)
 
     async def _commit(
-        self, call: CallContext, command: Manage, request: object, expected: Sequence[RoutesAre] | None = None
+        self, call: CallContext, command: Manage, request: object, expected: Sequence[Precondition] | None = None
     ) -> int:
         if call.principal is not None and call.principal.has_write_limit:
             self._authorize_edits(call, command.edits)
@@ -343,10 +399,11 @@ class TrafficService:
             for edit in command.edits:
                 if isinstance(edit, Begin):
                     self._reject_failover_target(edit.target.canonical)
+        # An earlier attempt in an older log format may have had the other form.
         if expected is None:
-            await commit(node, call, command, Managed, key)
+            await commit(node, call, command, (Managed, Transacted), key)
         elif earlier_result(node, key) is None:
-            await commit(node, call, optimistic([command], expected), Transacted, key)
+            await commit(node, call, optimistic([command], expected), (Managed, Transacted), key)
         return await wait_for_sweep(node, call.deadline)
 
 

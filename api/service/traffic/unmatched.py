@@ -15,7 +15,7 @@ from artemis.catalog.machines import machine_of
 from artemis.catalog.services import ServiceView
 from artemis.model import Instance, Record, canonical
 from artemis.registry import Registry
-from artemis.traffic.model import Target, targets_of
+from artemis.traffic.model import DEFAULT_GROUP, Target, targets_of
 
 
 async def explain_unmatched(
@@ -38,6 +38,16 @@ async def unknown_service(registry: Registry, service_id: str, scope: ServiceSco
     views = registry.imports.frozen_services(region) if region else registry.frozen_services()
     others = [each.service_id for each in await readable(scope, views) if has_instances(each)]
     return f"No service named {shown(service_id)} has instances.{await suggestion(service_id, others)}"
+
+
+async def unknown_group(registry: Registry, target: Target, scope: ServiceScope | None) -> str:
+    """Say that a group has no instance in any zone of its service, and name the nearest match."""
+    view = registry.frozen_service(target.service_id)
+    if view is None:
+        return await unknown_service(registry, target.service_id, scope)
+    names = {canonical(record.instance.group_id).strip() or DEFAULT_GROUP async for record in _records([view])}
+    similar = await suggestion(target.name, sorted(names))
+    return f"No instance of {shown(target.service_id)} is in group {shown(target.name)}.{similar}"
 
 
 async def _explain(target: Target, views: Iterable[ServiceView]) -> str:

@@ -25,7 +25,7 @@ def test_the_audit_log_has_each_change_and_refusal_and_no_secret(tmp_path: Path)
     site.ask(WRITES[2], {"instances": [camel_instance("shop-cart")]}, **bearer(secret))
     made = site.ask("/api/tokens/create", {"id": "ci", "right": "read"}, **admin).json()["token"]
     site.ask("/api/tokens/delete", {"id": "no name"}, **admin)
-    order = {"machine": {"ip": "10.0.0.1"}, "by": "ann", "reason": "its disk fails", "dry_run": True}
+    order = {"machine": {"ip": "10.0.0.1"}, "by": "ann", "reason": "its disk fails", "dry_run": True, "strict": False}
     site.ask("/api/pull-out", order, **admin)
     site.ask(SERVICES, {})
     site.ask(SERVICES, {}, **admin)

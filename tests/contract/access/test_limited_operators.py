@@ -164,6 +164,6 @@ def test_a_token_reads_all_services(node):
 def test_the_mode_warn_only_logs_what_it_would_refuse(caplog):
     api = Api(LoopbackCluster()["n1"], HttpSettings(access=AccessSettings(mode="warn")))
     secret = api.post("/api/tokens/create", {"id": "t", "right": "operate", "services": ["a"]}, **ADMIN).json()["token"]
-    write = operate("pull-out", instance={"service_id": "b", "instance_id": "1"})
+    write = operate("pull-out", instance={"service_id": "b", "instance_id": "1"}, strict=False)
     assert is_acknowledged(api.post(write.path, write.body, authorization=f"Bearer {secret}"))
     assert "token t may not operate 'b': it is limited to services that start with 'a'" in caplog.text

@@ -518,7 +518,8 @@ def test_undoing_a_pull_out_leaves_maintenance_mode_enabled(api, a):
         assert [each["code"] for each in effect["warnings"]] == ["still-out"]
         assert effect["summary"] == "0 of 1 instances of web"
     assert addresses(api) == []
-    api.post("/api/bring-back", body)  # now it can only mean maintenance mode
+    assert api.post("/api/bring-back", body).headers["x-artemis-reason"] == "other-author"
+    api.post("/api/bring-back", {**body, "all": True})  # now it can only mean maintenance mode
     assert addresses(api) == [A]
 
 

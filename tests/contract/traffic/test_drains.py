@@ -1,5 +1,7 @@
 """A drain reaches its whole target or fails, and one author's pull-out does not end another's."""
 
+import asyncio
+
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
@@ -12,6 +14,8 @@ from artemis.traffic.model import PULL_OUT, Author, Target
 from tests.support.applying import Site
 from tests.support.console import Console
 from tests.support.examples import examples
+from tests.support.http import Api, call_app
+from tests.support.loopback import LoopbackCluster
 from tests.support.operating import Lab, member, succeeded
 from tests.support.replica import Replica, frozen_bytes
 
@@ -90,8 +94,8 @@ def test_a_retry_of_the_last_bring_back_succeeds(site):
         site.run("bring-back orders gone --reason r --request-id once")
 
 
-def test_the_api_only_warns_by_default(site):
-    effect = site.post("pull-out", machine={"ip": "10.0.0.77"}, by="ann", reason="r")
+def test_a_request_that_is_not_strict_only_warns(site):
+    effect = site.post("pull-out", machine={"ip": "10.0.0.77"}, by="ann", reason="r", strict=False)
     assert [each["code"] for each in effect["warnings"]] == ["no-match"]
 
 
@@ -127,13 +131,49 @@ def test_each_pull_out_has_its_own_time_limit(site):
     assert served(site) == ["a", "b"]
 
 
-def test_somebody_without_a_pull_out_ends_all(site):
+def test_ending_all_pull_outs_names_those_of_others(site):
     with site._connect() as client:
         for by in ("ann", "patching"):
             client.pull_out(Machine(IP), by=by, reason="r")
-        warnings = client.bring_back(Machine(IP), by="bob", reason="r").warnings
+        warnings = client.bring_back(Machine(IP), by="bob", reason="r", all=True).warnings
     assert [(each.code, each.text.split("'")[1]) for each in warnings] == [("ended", "ann"), ("ended", "patching")]
     assert (served(site), authors(site)) == (["a", "b"], [])
+
+
+def test_a_second_bring_back_of_a_script_fails_unless_it_is_a_retry(site):
+    for by in ("ann", "patching"):
+        site.run(f"pull-out --ip {IP} --by {by} --reason r")
+    bring_back = f"bring-back --ip {IP} --by patching --reason r"
+    site.run(f"{bring_back} --request-id first")
+    assert "'ann'" in site.run(f"{bring_back} --request-id second", code=2)
+    site.run(f"{bring_back} --request-id first")
+    assert authors(site) == ["ann"]
+
+
+def test_a_retry_does_not_end_a_later_pull_out_of_its_author(site):
+    bring_back = f"bring-back --ip {IP} --by patching --reason r --request-id once"
+    site.run(bring_back)
+    site.run(f"pull-out --ip {IP} --by patching --reason r")
+    site.run(bring_back)
+    assert authors(site) == ["patching"]
+
+
+@pytest.mark.anyio
+async def test_two_bring_backs_of_one_author_at_once_leave_the_pull_out_of_another():
+    cluster = LoopbackCluster("n1", "n2")
+    apps = [Api(node).app for node in cluster.nodes.values()]
+
+    def send(app, path, by):
+        body = {"machine": {"ip": IP}, "by": by, "reason": "r", "strict": False}
+        return call_app(app, "POST", f"/api/{path}", json=body)
+
+    for by in ("ann", "patching"):
+        await send(apps[0], "pull-out", by)
+    responses = await asyncio.gather(*(send(app, "bring-back", "patching") for app in apps))
+    assert [len(node.proposed) for node in cluster.nodes.values()] == [3, 1], "both have passed the check"
+    assert [each.headers.get("x-artemis-reason") for each in responses] == [None, "other-author"]
+    (row,) = cluster["n1"].registry.traffic.out_of_traffic()
+    assert [each.by.operator_id for each in row.operations] == ["ann"]
 
 
 def test_the_authors_of_one_target_are_bounded(site, monkeypatch):

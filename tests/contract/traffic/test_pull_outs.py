@@ -59,7 +59,7 @@ def test_each_target_goes_out_and_returns(target: dict[str, Any], summary: str, 
         order(name="d", zone_id="zone2", ip="10.0.0.2", group_id="Blue"),
         order("billing"),
     )
-    entries = len(cluster.log)
+    entries, target = len(cluster.log), {**target, "strict": summary != "no registered instance"}
     told = done(api.post("/api/pull-out", {**target, **ANN, "dry_run": True}).json())
     assert told["summary"] == summary
     assert (len(cluster.log), listed(api)) == (entries, ["a", "b", "c", "d"])
@@ -239,7 +239,7 @@ def test_what_is_out_is_listed_with_who_wanted_it_and_until_when() -> None:
     other, machine = done(api.get("/api/traffic").json())["out"]
     assert machine["orders"] == [{**ANN, "at": NOW_MS, "until": until}]
     assert (machine["target"], machine["region_id"], machine["ip"]) == ("machine", "lab", "10.0.0.1")
-    assert other == {"target": "zone", **zone, "orders": [{**ANN, "at": NOW_MS}]}
+    assert other == {"target": "zone", **zone, "region_id": "lab", "orders": [{**ANN, "at": NOW_MS}]}
     assert done(api.get("/api/traffic?service=billing").json())["out"] == [machine]
     for target in ({"machine": {"ip": "10.0.0.1"}}, {"zone": zone}):
         done(api.post("/api/bring-back", {**target, **ANN}).json())
@@ -320,7 +320,7 @@ def test_why_names_the_reason(query: str, code: str, text: str) -> None:
         order(name="down", ip="10.0.0.7", status="down", lease_ttl_ms=60_000),
     )
     api.post("/api/registry/unregister", {"instances": [order(name="left")]})
-    done(api.post("/api/pull-out", {"machine": {"ip": "10.0.0.6"}, **ANN}).json())
+    done(api.post("/api/pull-out", {"machine": {"ip": "10.0.0.6"}, **ANN, "strict": False}).json())
     cluster.advance(5_200)
     found = done(api.get(f"/api/why?{query}").json())["reasons"]
     assert found[0]["code"] == code
@@ -330,7 +330,7 @@ def test_why_names_the_reason(query: str, code: str, text: str) -> None:
 def test_why_says_what_waits_for_an_instance_that_is_not_registered() -> None:
     _, api = cluster_of()
     pull_out(api, "orders", "a", "lab")
-    done(api.post("/api/pull-out", {"machine": {"ip": "10.0.0.6"}, **ANN}).json())
+    done(api.post("/api/pull-out", {"machine": {"ip": "10.0.0.6"}, **ANN, "strict": False}).json())
     for query, what in (("service=Orders&instance=A", "The instance"), ("ip=10.0.0.6", "The machine 10.0.0.6")):
         unknown, out = done(api.get(f"/api/why?{query}").json())["reasons"]
         assert (unknown["code"], out["code"]) == ("never-seen", "pulled-out")
@@ -448,6 +448,6 @@ def test_long_reasons_shorten_the_list_of_what_is_out(monkeypatch: pytest.Monkey
     monkeypatch.setattr(traffic_routes, "ROWS_BYTES_MAX", 1_500)
     _, api = cluster_of()
     for ip in "123":
-        done(api.post("/api/pull-out", {"machine": {"ip": ip}, **ANN, "reason": "x" * 1_000}).json())
+        done(api.post("/api/pull-out", {"machine": {"ip": ip}, **ANN, "reason": "x" * 1_000, "strict": False}).json())
     found = api.get("/api/traffic").json()
     assert ([each["ip"] for each in found["out"]], found["truncated"]) == (["3", "2"], True)

@@ -113,7 +113,7 @@ def test_a_pull_out_of_the_configured_id_covers_the_service_after_a_restart(monk
     with registry() as memory, memory.client() as client, socket.create_server(("127.0.0.1", 0)) as listener:
         url = f"http://127.0.0.1:{listener.getsockname()[1]}/"
         configured = Instance(service_id="orders", instance_id="host-1", url=url)
-        client.pull_out(configured, by="ann", reason="a test")
+        client.pull_out(configured, by="ann", reason="a test", strict=False)
         assert [asyncio.run(run(memory, client, configured, pid)) for pid in (7, 8)] == [[], []]
         client.bring_back(configured, by="ann", reason="a test")
         assert asyncio.run(run(memory, client, configured, 9)) == ["host-1-9"]

@@ -47,9 +47,10 @@ def test_each_target_goes_out_and_returns(memory: MemoryRegistry) -> None:
             (Group("orders", "a", "blue"), 1),
             (Machine("10.0.0.7", region_id="other"), 2),
         ):
-            would = client.pull_out(target, dry_run=True, **ANN)
+            options = {**ANN, "strict": left < 2}
+            would = client.pull_out(target, dry_run=True, **options)
             assert len(client.lookup("orders").instances) == 2
-            assert client.pull_out(target, **ANN) == would
+            assert client.pull_out(target, **options) == would
             assert len(client.lookup("orders").instances) == left
             client.bring_back(target, **ANN)
             assert len(client.lookup("orders").instances) == 2

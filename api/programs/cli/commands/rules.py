@@ -46,8 +46,8 @@ def _group_weight(text: str) -> dict[str, object]:
 
 def _change(path: str, verb: str, service: str, name: str, fields: Mapping[str, object], params: Any) -> None:
     what = {"service_id": service, "rule": name, **fields}
-    if params.get("force"):  # "force": false would be another request for a retry with an earlier --request-id
-        what["force"] = True
+    # A field with its default would make this another request, for a retry with an earlier --request-id.
+    what |= {flag: True for flag in ("force", "strict") if params.get(flag)}
     change_traffic(path, what, params, done=f"{verb} {name} of {service}:", name=service)
 
 

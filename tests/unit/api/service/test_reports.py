@@ -17,7 +17,7 @@ def lab():
         member("e", "billing", zone_id="b", url="http://d.test/"),
     )
     lab.change("pull-out", machine={"ip": "d.test"})
-    lab.change("pull-out", machine={"ip": "10.9.9.9"})
+    lab.change("pull-out", machine={"ip": "10.9.9.9"}, strict=False)
     return lab
 
 

@@ -271,7 +271,7 @@ def with_staged_weights():
 @pytest.mark.parametrize("step", ["set v2 20", "set v2 10", "set v2 0 stage", "weigh v1=1 v2=3 v3=0", "promote v2"])
 def test_discarding_staged_weights_takes_force(step) -> None:
     orders = with_staged_weights()
-    assert orders.refusal(step).endswith("Release them first, or discard them with --force.")
+    assert orders.refusal(step).endswith("Release them first. To discard them, set force to true")
     orders.do(f"{step} force", "release")
     assert orders.shares() != {"v1": 50, "v2": 50}
 
@@ -309,7 +309,9 @@ def test_a_promotion_keeps_the_rule_and_ends_only_the_rollbacks_of_groups_withou
 
 def test_a_promotion_of_a_group_without_an_available_instance_takes_force() -> None:
     orders = Orders(stable="a", next="a")
-    assert orders.refusal("promote nxet").endswith("Did you mean 'next'? To promote it anyway, use --force.")
+    assert orders.refusal("promote nxet").endswith(
+        "'next'? Nothing was changed. To promote it anyway, set force to true"
+    )
     orders.lab.change("pull-out", instance={"service_id": "orders", "instance_id": "next-a"})
     assert "has no available instance" in orders.refusal("promote next")
     assert [each["code"] for each in orders.do("promote next force")["warnings"]] == ["empty-group", "empty-group"]

@@ -15,6 +15,7 @@ from artemis.api.service.access.principal import ClientCredentials
 from artemis.api.service.context import CallContext, Deadline
 from artemis.api.service.history.matching import HistoryQuery
 from artemis.api.service.reports.inventory import InventoryQuery
+from artemis.api.service.traffic.locating import Wanted
 from artemis.api.service.traffic.service import Intent
 from artemis.api.service.validation import WritePolicy
 from artemis.api.service.writes.commit import commit, optimistic, update
@@ -153,7 +154,7 @@ async def test_a_pull_out_shows_in_lookups_watches_and_reports():
     since = await layer.watches.wait_for_revision("now", Deadline(1_000))
     by = layer.traffic.author(call(), "ann", "a test")
     with layer.watches.subscribe(since, frozenset(["orders"]), None, reloads=False) as watch:
-        await layer.traffic.change(call(), target, Intent(by), out=True, names_region=True)
+        await layer.traffic.pull_out(call(), Wanted(target, "lab"), Intent(by))
         assert [(change.type, change.key) for change in (await watch.next(0)).changes] == [("delete", KEY)]
     assert await listed(layer) == ["i2", "i3"]
     [summary], _ = await layer.inventory.services(InventoryQuery(10))

@@ -152,13 +152,13 @@ def test_a_machine_is_found_by_the_host_of_a_url(url, typed) -> None:
         ({"machine": {"ip": "rack-3"}}, "Did you mean '10.30.0.7'?"),
     ],
 )
-def test_a_typo_gets_the_nearest_match_and_fails_only_if_strict(target, hint) -> None:
+def test_a_typo_gets_the_nearest_match_and_fails_unless_lenient(target, hint) -> None:
     lab = Lab(
         member("orders-1", zone_id="eu-west-1a", group_id="blue", ip="10.30.0.7", port=8080, machine_name="rack-3")
     )
     for path in ("bring-back", "pull-out"):
-        assert f"{hint} Nothing was changed." in lab.refusal(path, **target, strict=True)
-        ((code, text),) = warnings_of(lab.change(path, **target))
+        assert f"{hint} Nothing was changed." in lab.refusal(path, **target)
+        ((code, text),) = warnings_of(lab.change(path, **target, strict=False))
         assert (code, text.endswith(hint)) == ("no-match", True)
     assert lab.get("traffic")["out_total"] == 1
     assert lab.change("bring-back", **target, strict=True)["warnings"] == []
@@ -166,8 +166,8 @@ def test_a_typo_gets_the_nearest_match_and_fails_only_if_strict(target, hint) ->
 
 def test_a_misspelled_bring_back_names_the_nearest_pull_out() -> None:
     lab = Lab()
-    lab.change("pull-out", machine={"ip": "10.30.0.7"})
-    assert lab.change("bring-back", machine={"ip": "10.30.0.1"})["warnings"][0]["text"].endswith("machine '10.30.0.7'?")
+    lab.change("pull-out", machine={"ip": "10.30.0.7"}, strict=False)
+    assert "Did you mean machine '10.30.0.7'?" in lab.refusal("bring-back", machine={"ip": "10.30.0.1"})
 
 
 def test_a_zone_of_all_services_needs_an_explicit_request() -> None:

@@ -10,6 +10,7 @@ from artemis.api.programs.bridge import bridge as bridge_module
 from artemis.api.programs.bridge.adapter import MARKER, Key
 from artemis.api.programs.mirror import leadership
 from artemis.client import AsyncArtemisClient, LockTimeout, Refused, RetryPolicy, testing
+from artemis.errors import InvalidInput
 from jepsen_lite.waiting import until_async
 from tests.support.bridge import bridged, set_session_quota
 from tests.support.old_registries import MockEureka, MockJava, MockRust
@@ -171,9 +172,10 @@ async def test_what_is_down_drained_or_without_a_share_gets_no_traffic_on_the_ot
         await world.start("web", "new", 2, up=up)
         await world.agree(PAIR if up else {})
 
-    def operate(path, name):
+    def operate(path, name, **options):
         instance = {"region_id": world.region, "service_id": "web", "instance_id": name}
-        return world.client.request(f"/api/{path}", body={"instance": instance, "by": "ann", "reason": "a test"})
+        body = {"instance": instance, "by": "ann", "reason": "a test", **options}
+        return world.client.request(f"/api/{path}", body=body)
 
     await operate("pull-out", "new")
     await world.agree({"web/old": 1})
@@ -189,7 +191,9 @@ async def test_what_is_down_drained_or_without_a_share_gets_no_traffic_on_the_ot
     )
     await until_async(lambda: "web/canary" not in world.old.listed())
 
-    await operate("pull-out", "old")
+    with pytest.raises(InvalidInput, match="is a copy from the registry"):
+        await operate("pull-out", "old")
+    await operate("pull-out", "old", strict=False)
     await until_async(lambda: any("drain it there" in line for line in bridge.status.describe()))
 
 

@@ -14,7 +14,6 @@ import pytest
 
 from artemis.api.console import pages
 from artemis.api.programs.cli.commands import kv, kv_impact, traffic
-from artemis.api.protocols.admin import traffic as traffic_routes
 from artemis.client import ArtemisClient
 from artemis.keys.model import PutKey, WriteKeys
 from artemis.keys.versions import KeyVersionSettings, SetKeyVersions
@@ -56,7 +55,7 @@ def slow(site, monkeypatch):
     return site
 
 
-@pytest.mark.parametrize("line", ["machines", "pull-out orders a --reason r"])
+@pytest.mark.parametrize("line", ["machines", "kv delete a --dry-run"])
 def test_a_slow_response_is_awaited_and_not_taken_for_a_missing_leader(slow, line):
     printed = slow.run(line)
     assert ("orders" in slow.stdout, "leader" in printed) == (True, False)
@@ -81,7 +80,7 @@ def test_a_missing_leader_is_still_reported(slow, scan_s):
 
 
 @pytest.mark.parametrize("has_leader", [True, False])
-@pytest.mark.parametrize("line", ["services", "services --timeout 20s", "pull-out orders a --reason r"])
+@pytest.mark.parametrize("line", ["services", "services --timeout 20s", "kv delete a --dry-run"])
 def test_only_a_node_with_a_leader_is_asked_again_patiently(site, monkeypatch, line, has_leader):
     """The link is so slow that only a stale read, which the node does not hold, arrives within the usual timeouts."""
     patient = []
@@ -107,7 +106,7 @@ def test_only_a_node_with_a_leader_is_asked_again_patiently(site, monkeypatch, l
 
 
 @pytest.mark.parametrize("responsive", [None, "n1", "n3"])
-@pytest.mark.parametrize("line", ["services", "pull-out orders a --reason r"])
+@pytest.mark.parametrize("line", ["services", "kv delete a --dry-run"])
 def test_all_nodes_are_probed_once_and_together_while_the_read_still_waits(site, monkeypatch, line, responsive):
     probed, patient = [], []
     together, all_probed = threading.Barrier(3), threading.Event()
@@ -154,14 +153,13 @@ def test_a_prompt_response_needs_no_probe(site):
 
 def pull_out(site, *numbers):
     for number in numbers:
-        site.post("pull-out", instance={"service_id": "orders", "instance_id": str(number)}, **ANN)
+        site.post("pull-out", instance={"service_id": "orders", "instance_id": str(number)}, strict=False, **ANN)
 
 
-def test_a_machine_without_instances_is_brought_back_from_a_later_page(site, monkeypatch):
-    monkeypatch.setattr(traffic_routes, "ROWS_MAX", 2)
-    site.post("pull-out", machine={"ip": "10.9.9.9", "region_id": "far"}, **ANN)
+def test_a_machine_without_instances_is_brought_back_where_it_is_pulled_out(site):
+    site.post("pull-out", machine={"ip": "10.9.9.9", "region_id": "far"}, strict=False, **ANN)
     pull_out(site, *range(5))
-    site.run("bring-back --ip 10.9.9.9 --reason r")
+    site.run("bring-back --ip 10.9.9.9 --by ann --reason r")
     assert site.get("traffic")["out_total"] == 5
 
 
@@ -408,9 +406,7 @@ def test_draining_an_instance_reads_neither_its_service_nor_the_rules(site, name
     site.before_request = lambda request: urls.append(request.url)
     site.run(f"pull-out orders {name} --reason r")
     site.run(f"bring-back orders {name} --reason r")
-    reads = [(url.params.get("instance"), url.params.get("rules")) for url in urls if "service" in url.params]
-    assert [each for each in reads if each != (None, None)] == [(name, None), (None, "false")]
-    assert not [url for url in urls if url.path == "/api/instances" and "instance" not in url.params]
+    assert not [url for url in urls if url.path in ("/api/instances", "/api/traffic")]
     assert (site.get("traffic?rules=false")["rules"], site.get("traffic")["out"]) == ([], [])
 
 

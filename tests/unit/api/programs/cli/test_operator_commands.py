@@ -116,7 +116,7 @@ def test_a_pull_out_is_brought_back_in_its_region_after_its_instance_has_gone(ar
 @pytest.mark.slow
 def test_a_zone_is_drained_for_all_services_only_on_request(artemis, client) -> None:
     assert artemis("pull-out '' --zone west --reason x").code == 2
-    assert "choose one with --region" in artemis("pull-out --zone east --reason x").err
+    assert "choose one, use --region" in artemis("pull-out --zone east --reason x").err
     client.register(Instance(service_id="mail", instance_id="m1", url="http://m/", zone_id="west"))
     expected = "1 of 1 instances of mail, 1 of 2 instances of vault"
     assert client.pull_out(Zone(None, "west"), by="ann", reason="x", dry_run=True).summary == expected
@@ -257,7 +257,7 @@ def test_a_repeated_option_keeps_its_last_value_with_a_warning(artemis) -> None:
         ("pull-out --ip 10.30.0.7 --ip web-1.test --reason x", "--ip takes one value, but was given 2 times"),
         ("bring-back --zone east --zone west --reason x", "--zone takes one value"),
         ("pull-out vault v1 --reason ' '", "'--reason': must not be empty"),
-        ("pull-out vault --group bleu --reason x", "no instance is in group 'bleu'; the groups are 'default', 'blue'"),
+        ("pull-out vault --group bleu --reason x", "is in group 'bleu'. Did you mean 'blue'?"),
         ("register web w2 --ip 10.0.0.7:80 --port 80", "must be an address without scheme or port"),
         ("register web w2 --url http://w2/ --metadata =x", "must be NAME=VALUE"),
         ("register '' w2 --url http://w2/", "SERVICE must not be empty"),
