@@ -6,12 +6,11 @@ route rule, and transfer leadership.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from http import HTTPStatus
 
 from artemis.api.console.api_client import ROWS_MAX, ApiClient, ConsoleError, Row
-from artemis.api.console.content import TARGETS, PageContent, build_url, command_line, target_of
-from artemis.api.console.formatting import pull_out_id
+from artemis.api.console.content import PageContent, build_url, command_line, target_of
 from artemis.api.console.forms import (
     REASON,
     Form,
@@ -19,13 +18,11 @@ from artemis.api.console.forms import (
     author_of,
     fingerprint,
     if_outdated,
+    refusal_of,
     require_typed_name,
 )
-from artemis.api.console.instance import find_instance, find_service, region_names
+from artemis.api.console.instance import find_instance, find_service
 from artemis.catalog.machines import canonical_address
-from artemis.catalog.worker_ids import WORKER_OF
-from artemis.model import canonical
-from artemis.traffic.model import DEFAULT_GROUP
 
 ACTIONS: Mapping[str, str] = {
     "pull-out": "Pulled out.",
@@ -83,29 +80,62 @@ async def preview_action(api: ApiClient, action: str, query: Form) -> PageConten
         fields["previewed"] = fingerprint(is_last, instance and [instance.get(each) for each in ("ip", "port", "url")])
         return PageContent(fields, command_line(action, query.get("service", ""), query.get("instance", "")))
     if action == "release":
-        effect = await api.dry_run(action, _rule(query))
+        effect = await api.dry_run(action, _rule_request(query))
         command = command_line(action, query.get("service", ""), query.get("rule", ""), options=[REASON])
         return PageContent({**fields, "effect": effect, "previewed": fingerprint(effect["summary"])}, command)
     if action == "lead":
         return PageContent(fields, command_line("leader move", query.get("member", "")))
-    options = [f"--{name}={query[name]}" for name in ("ip", "zone", "group", "region") if query.get(name)]
-    command = command_line(action, query.get("service", ""), query.get("instance", ""), options=[*options, REASON])
+    return PageContent(fields | await _preview_traffic(api, action, query, name), _traffic_command(action, query))
+
+
+async def _preview_traffic(api: ApiClient, action: str, query: Form, name: str) -> Row:
+    """Return the template variables that show a dry run of a pull-out or bring-back, or why it is refused."""
+    request, fields = _traffic_request(action, query), dict[str, object]()
     try:
-        effect = await api.dry_run(action, _target(query))
+        if action == "bring-back" and not request["by"] and not request["all"]:
+            # The effect depends on the author. If the target has just one, show it for that name, and say so.
+            existing = (await api.dry_run(action, {**request, "all": True})).get("existing", [])
+            authors = {each.get("by") or "" for each in existing if "other_target" not in each}
+            if len(authors) > 1 or "" in authors:
+                return {"needs_author": True, "existing": existing, "previewed": "refused"}
+            request["by"] = fields["assumed_author"] = next(iter(authors), "")
+        effect = await api.dry_run(action, request)
     except ConsoleError as error:
-        regions = await _regions_to_choose(api, query) if error.status == HTTPStatus.BAD_REQUEST else []
-        if len(regions) < 2:
+        if error.reason_code is None:
             raise
-        return PageContent({**fields, "refusal": error.message, "regions": regions, "previewed": "refused"}, command)
-    fields |= {"effect": effect, "type_to_confirm": name if effect["needs_confirmation"] else None}
+        regions = await _regions_to_choose(api, query) if error.reason_code == "ambiguous-region" else []
+        return {**refusal_of(error), "regions": regions, "needs_author": error.reason_code == "other-author"}
+
     # Leave the counts out of a whole zone's fingerprint: they change constantly, so the preview would always be
     # outdated when the operator confirms.
     counts = [] if _is_whole_zone(query) else [(row["changed"], row["available"]) for row in effect["services"]]
-    ended = [each["text"] for each in effect["warnings"] if each["code"] == "ended"]  # the pull-outs that it ends
-    fields["previewed"] = fingerprint(counts, effect["needs_confirmation"], ended)
-    if action == "bring-back" and query.get("instance"):
-        fields["others"] = await _other_pull_outs(api, query)
-    return PageContent(fields, command)
+    lost = [each["text"] for each in effect["warnings"] if each["code"] in ("ended", "replaced")]
+    existing = effect.get("existing", [])
+    others = [target_of(each["other_target"]) for each in existing if "other_target" in each]
+    return {
+        **fields,
+        "effect": effect,
+        "existing": existing,
+        "others": list({str(each): each for each in others}.values()) if action == "bring-back" else [],
+        "type_to_confirm": name if effect["needs_confirmation"] else None,
+        "previewed": fingerprint(counts, effect["needs_confirmation"], lost),
+    }
+
+
+def _traffic_request(action: str, form: Form) -> Row:
+    """Return the body of a pull-out or bring-back, which is the same for its preview."""
+    request = {**_target(form), **author_of(form), "strict": form.get("strict") != "off"}
+    return {**request, "all": form.get("all") == "on"} if action == "bring-back" else request
+
+
+def _traffic_command(action: str, query: Form) -> str:
+    options = [f"--{name}={query[name]}" for name in ("ip", "zone", "group", "region", "by") if query.get(name)]
+    request = _traffic_request(action, query)
+    if not request["strict"]:
+        options.append("--no-strict")
+    if request.get("all"):
+        options.append("--all")
+    return command_line(action, query.get("service", ""), query.get("instance", ""), options=[*options, REASON])
 
 
 async def _is_last(api: ApiClient, instance: Row) -> bool:
@@ -122,8 +152,8 @@ async def _is_last(api: ApiClient, instance: Row) -> bool:
 
 
 async def _regions_to_choose(api: ApiClient, query: Form) -> list[str]:
-    """The regions of the machine in ``query``, unless it names one."""
-    if not query.get("ip") or "region" in query:
+    """The regions to offer for a machine. The console's links to all other targets name their region."""
+    if not query.get("ip"):
         return []
     address = canonical_address(query["ip"])
     found = await api.read("machines", text=address, limit=ROWS_MAX)
@@ -133,6 +163,8 @@ async def _regions_to_choose(api: ApiClient, query: Form) -> list[str]:
 async def perform_action(api: ApiClient, action: str, form: Form) -> str | FormResponse:
     """Perform a confirmed action and return the URL of the page that shows its result, or else a newer preview."""
     preview = await preview_action(api, action, form)
+    if preview.fields.get("previewed") == "refused":
+        return FormResponse(HTTPStatus.BAD_REQUEST, preview)
     if (outdated := if_outdated(preview, form)) is not None:
         return outdated
     require_typed_name(preview, form)
@@ -148,8 +180,7 @@ async def perform_action(api: ApiClient, action: str, form: Form) -> str | FormR
         for failed in result.content.get("failed_instance_keys") or ():
             raise ConsoleError(HTTPStatus.BAD_REQUEST, f"Nothing was changed: {failed['error_message']}")
     else:
-        subject = _rule(form) if action == "release" else _target(form)
-        result = await api.write(action, {**subject, **author_of(form)})
+        result = await api.write(action, _rule_request(form) if action == "release" else _traffic_request(action, form))
     codes = {warning["code"] for warning in result.content.get("warnings", ())}
     outcome = {"seen": result.revision, "done": next((code for code in CAVEATS if code in codes), action)}
     if form.get("back"):  # the id of the instance on whose page the action began
@@ -181,33 +212,6 @@ def _target(query: Form) -> Row:
     return {"instance": {**scope, "instance_id": query.get("instance", "")}}
 
 
-def _rule(query: Form) -> Row:
-    """Return the route rule that ``query`` names, in the format of the ``release`` API."""
-    return {"service_id": query.get("service", ""), "rule": query.get("rule", "")}
-
-
-async def _other_pull_outs(api: ApiClient, query: Form) -> list[Row]:
-    """Return the targets of other pull-outs, such as of a machine or zone, that also cover the instance in ``query``.
-
-    If the id is shared by worker processes that register separately, the first worker is checked.
-    """
-    hidden = await find_instance(api, query)
-    if hidden is None:
-        entry = f"{WORKER_OF}={query['instance']}"
-        workers = await api.read("instances", service=query.get("service"), metadata=entry, limit=1)
-        hidden = next(iter(workers["instances"]), None)
-    if hidden is None:
-        return []
-    traffic = await api.read_traffic(hidden["service_id"])
-    others = (each for each in map(target_of, traffic["out"]) if _covers(each, hidden, traffic["home_regions"]))
-    return [each for each in others if canonical(each.get("instance")) != canonical(query["instance"])]
-
-
-def _covers(target: Row, instance: Row, homes: Sequence[str]) -> bool:
-    """Whether a pull-out of ``target`` applies to ``instance``. ``homes``: this cluster's own regions."""
-    own = {name: {canonical(instance.get(field))} for name, field in TARGETS.items()}
-    own["group"] = {canonical(instance.get("group_id")) or DEFAULT_GROUP}
-    own["ip"] = {canonical(instance.get("machine"))}
-    own["instance"].add(canonical(pull_out_id(instance)))
-    own["region"] = region_names(instance, homes)
-    return all(canonical(value) in own[name] for name, value in target.items())
+def _rule_request(form: Form) -> Row:
+    """Return the body of a release, which is the same for its preview."""
+    return {"service_id": form.get("service", ""), "rule": form.get("rule", ""), **author_of(form)}

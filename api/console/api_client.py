@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 from urllib.parse import urlencode
 
 import orjson
@@ -20,6 +20,8 @@ from artemis.api.server.extensions import CONNECTION, PLANS
 from artemis.api.service.access.guard import Guard
 from artemis.api.service.operations import LIST_TOKENS
 from artemis.api.service.work import pause
+from artemis.common.overrides import with_advice
+from artemis.errors import ReasonCode
 
 Row = dict[str, Any]
 """A snake_case response body, or an object inside one. Fields without a value are absent."""
@@ -34,10 +36,11 @@ JSON = (b"content-type", b"application/json")
 class ConsoleError(Exception):
     """A request failed. ``status`` is the HTTP status of the error page."""
 
-    def __init__(self, status: int, message: str) -> None:
+    def __init__(self, status: int, message: str, reason_code: ReasonCode | None = None) -> None:
         super().__init__(message)
         self.status = status
-        self.message = message
+        self.reason_code = reason_code
+        self.message = with_advice(message, reason_code, "console")
 
 
 class ApiResult(NamedTuple):
@@ -99,8 +102,9 @@ class ApiClient:
         return {**page, "out": out, "rules": rules}
 
     async def dry_run(self, path: str, body: Mapping[str, object]) -> Row:
-        """Return what the action at ``/api/<path>`` would do."""
-        payload = orjson.dumps({**body, "reason": "?", "by": "?", "dry_run": True})
+        """Return what ``write`` would do with the same arguments. An author or a reason may still be empty."""
+        placeholders = {name: "?" for name in ("by", "reason") if not body.get(name)}
+        payload = orjson.dumps({**body, **placeholders, "dry_run": True})
         return (await self._request("POST", path, [*self._consistency, JSON], body=payload)).content
 
     async def write(self, path: str, body: Mapping[str, object]) -> ApiResult:
@@ -142,13 +146,14 @@ class ApiClient:
         if response_headers.get(b"x-artemis-outcome") == b"not-applied":
             self.may_have_written = False
         content: Row = orjson.loads(b"".join(parts))
+        reason_code = cast("ReasonCode | None", response_headers.get(b"x-artemis-reason", b"").decode() or None)
         if status != HTTPStatus.OK:
-            raise ConsoleError(status, content.get("message") or f"{path}: HTTP {status}")
+            raise ConsoleError(status, content.get("message") or f"{path}: HTTP {status}", reason_code)
         outcome = content.get("response_status") or content.get("responseStatus") or {}
         if outcome.get("status") == "fail":
             code, text = (outcome.get(name) or outcome.get(other) for name, other in ERROR_FIELDS)
             status = HTTPStatus.SERVICE_UNAVAILABLE if code == "service-unavailable" else HTTPStatus.BAD_REQUEST
             # Omit the code "bad-request", which would mislead: the API uses it for any refusal, even for a token that
             # is limited to other services.
-            raise ConsoleError(status, str(text) if code == "bad-request" else f"{code}: {text}")
+            raise ConsoleError(status, str(text) if code == "bad-request" else f"{code}: {text}", reason_code)
         return ApiResult(content, int(response_headers.get(b"x-artemis-revision", b"0")))

@@ -17,6 +17,7 @@ from artemis.api.console.forms import (
     author_of,
     fingerprint,
     if_outdated,
+    refusal_of,
     require_typed_name,
     required_field,
 )
@@ -32,16 +33,14 @@ async def canary(api: ApiClient, query: Form) -> PageContent:
     service, group = required_field(query, "service"), query.get("group", "").strip()
     rules = (await api.read_traffic(service))["rules"]
     rule = next((rule for rule in rules if canonical(rule["name"]) == CANARY), None)
-    fields = {"current": rule, "groups": await _groups(api, service, rule)}
+    fields: Row = {"current": rule, "groups": await _groups(api, service, rule)}
     if not (group and query.get("percent")):
         return PageContent(fields)
     try:
         request = _share_request(query)
-        fields |= await _preview(api, "rules/set", request)
+        fields |= await _preview(api, "rules/set", request, query)
     except ConsoleError as error:
-        if error.status != HTTPStatus.BAD_REQUEST:
-            raise
-        return PageContent({**fields, "problem": error.message})
+        return PageContent(fields | refusal_of(error))
     percent = f"{request['canary']['percent']:f}".rstrip("0").removesuffix(".")
     return PageContent(fields, command_line("canary set", service, group, percent, options=_options(query)))
 
@@ -50,11 +49,9 @@ async def promote(api: ApiClient, query: Form) -> PageContent:
     """Preview the end of a rollout, which gives a group all requests."""
     request = _promotion_request(query)
     try:
-        fields = await _preview(api, "rules/promote", request)
+        fields = await _preview(api, "rules/promote", request, query)
     except ConsoleError as error:
-        if error.status != HTTPStatus.BAD_REQUEST:
-            raise
-        return PageContent({"problem": error.message})
+        return PageContent(refusal_of(error))
     command = command_line("canary promote", request["service_id"], request["group_id"], options=_options(query))
     return PageContent(fields, command)
 
@@ -63,14 +60,14 @@ async def roll_back(api: ApiClient, query: Form) -> PageContent:
     """Preview a rollback, which removes a group's share of the traffic and drains its instances."""
     request = _group_request(query)
     command = command_line("canary rollback", request["service_id"], request["group_id"], options=[REASON])
-    return PageContent(await _preview(api, "rules/rollback", request), command)
+    return PageContent(await _preview(api, "rules/rollback", request, query), command)
 
 
 async def delete_rule(api: ApiClient, query: Form) -> PageContent:
     """Preview deleting the canary rule, after which callers treat all instances alike."""
     request = _rule_request(query)
     command = command_line("rule delete", request["service_id"], CANARY, options=[REASON])
-    return PageContent(await _preview(api, "rules/delete", request), command)
+    return PageContent(await _preview(api, "rules/delete", request, query), command)
 
 
 def _rule_request(form: Form) -> Row:
@@ -109,9 +106,9 @@ async def _groups(api: ApiClient, service: str, rule: Row | None) -> list[str]:
     return sorted({canonical(row.get("group_id")).strip() or DEFAULT_GROUP for row in rows})[:SUGGESTED_GROUPS_MAX]
 
 
-async def _preview(api: ApiClient, path: str, request: Row) -> Row:
+async def _preview(api: ApiClient, path: str, request: Row, query: Form) -> Row:
     """Return the template variables that show what a change would do."""
-    effect = await api.dry_run(path, request)
+    effect = await api.dry_run(path, {**request, **author_of(query)})
     codes = sorted({warning["code"] for warning in effect["warnings"]})
     return {
         "effect": effect,

@@ -171,7 +171,9 @@ def _editor(key: str, version: Row, draft: Row, **notes: object) -> PageContent:
 def _version_of(entry: Row | None) -> Row:
     if entry is None:
         return {"revision": 0, "flags": 0, "session": None}
-    return {name: entry[name] for name in ("revision", "flags", "session")}
+    # A Consul lock outlasts a put that names no session, and only its own token may name it.
+    session = None if "lock_index" in entry else entry["session"]
+    return {"revision": entry["revision"], "flags": entry["flags"], "session": session}
 
 
 async def delete_key(api: ApiClient, query: Form) -> PageContent:

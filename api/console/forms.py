@@ -22,6 +22,7 @@ import orjson
 
 from artemis.api.console.api_client import ApiClient, ConsoleError, Row
 from artemis.api.console.content import PageContent
+from artemis.common.overrides import OVERRIDES
 
 Form = Mapping[str, str]
 ShowForm = Callable[[ApiClient, Form], Awaitable[PageContent]]
@@ -78,6 +79,20 @@ def require_typed_name(preview: PageContent, form: Form, danger: str = "No insta
 def author_of(form: Form) -> Row:
     """Return who makes a change and why, as fields of an API request."""
     return {name: form.get(name, "").strip() for name in ("by", "reason")}
+
+
+def refusal_of(error: ConsoleError) -> Row:
+    """Return the template variables that show why the node has refused a preview. Raises any other ``error``.
+
+    ``insisting`` has the query parameter that overrides the guard, if there is one.
+    """
+    if error.status != HTTPStatus.BAD_REQUEST:
+        raise error
+    override = OVERRIDES.get(error.reason_code) if error.reason_code else None
+    fields: Row = {"problem": error.message, "previewed": "refused"}
+    if override is not None and override.value is not None:
+        fields["insisting"] = {override.field: "on" if override.value else "off"}
+    return fields
 
 
 def required_field(form: Form, name: str) -> str:

@@ -64,6 +64,19 @@ class Permissions:
                 self._decided[action, name] = False
         return self._decided[action, name]
 
+    def allow_new_key(self, prefix: str) -> bool:
+        """Whether the viewer could write some key that begins with ``prefix``."""
+        if not self.allow("edit-key", None):
+            return False
+        if prefix and self.allow("edit-key", prefix):
+            return True
+        authorizer = self._authorizer.without_log()
+        try:
+            principal = authorize_operation(authorizer, coordination.PUT_KEY, self._credentials, "console")
+        except Unauthenticated:
+            return True
+        return any(each.startswith(prefix) for each in authorizer.visible_prefixes(principal, "write-keys"))
+
     def _decide(self, operation: Operation, name: str | None) -> bool:
         """Make the checks of the guard, and then of the service layer. Most of them raise one of ``DENIALS``."""
         authorizer = self._authorizer.without_log()

@@ -53,6 +53,7 @@ SECRET_CHARACTERS_MAX: Final = 4_000
 """Browsers drop a cookie of more than 4,096 bytes."""
 FORM_BYTES_MAX: Final = 16 * 1024
 FORM_FIELDS_MAX: Final = 50
+AUTHOR_CHARACTERS_MAX: Final = 200
 RENDER_CACHE_S: Final = 0.5
 RENDER_CACHE_ENTRIES: Final = 32
 PACKAGE_DIR: Final = Path(__file__).parent
@@ -215,7 +216,10 @@ class Console:
         self, request: Request, api: ApiClient, name: str, draft: Form | None = None, **notes: object
     ) -> bytes:
         """Render the form of an action, filled in with ``draft``. ``notes`` are further variables of its template."""
-        report, query = await _report(api, name), request.query_params if draft is None else draft
+        report, query = await _report(api, name), draft
+        if query is None:
+            # The effect of a change can depend on its author, so the preview needs the name that will be submitted.
+            query = {"by": (self._viewer(request).name or "")[:AUTHOR_CHARACTERS_MAX], **request.query_params}
         if name in FORMS:
             resume = None if draft is None else FORMS[name].resume
             content = await (resume or FORMS[name].show)(api, query)
@@ -224,7 +228,7 @@ class Console:
         else:
             content = PageContent({"action": name})
         content = content._replace(fields={**content.fields, **notes})
-        return self._render(request, report, _template_of(name), content, form=draft)
+        return self._render(request, report, _template_of(name), content, query=query, is_submitted=draft is not None)
 
     async def _page(self, request: Request, api: ApiClient, name: str, report: Row) -> bytes:
         """Render a page. After a change all its viewers reload at once, so identical requests share one rendering."""
@@ -252,14 +256,17 @@ class Console:
         template: str,
         shown: PageContent,
         state: str = "",
-        form: Form | None = None,
+        *,
+        query: Form | None = None,
+        is_submitted: bool = False,
     ) -> bytes:
         """Render ``template``.
 
-        ``state``: the node's state fingerprint, for pages that update live. ``form``: submitted fields, which the
-        template gets in place of the query parameters.
+        ``state``: the node's state fingerprint, for pages that update live. ``query``: the fields of a form, which
+        the template gets in place of the query parameters.
         """
-        query = request.query_params if form is None else form
+        if query is None:
+            query = request.query_params
         viewer = self._viewer(request)
         text = render_for(
             viewer,
@@ -275,7 +282,7 @@ class Console:
             here=_return_page(request),
             has_token=COOKIE in request.cookies,
             # Reloading a returned form would lose its input, so it must work again as soon as there is a leader.
-            can_submit=form is not None or not report or bool(report.get("leader_id")),
+            can_submit=is_submitted or not report or bool(report.get("leader_id")),
             done=ACTIONS.get(query.get("done", "")),
             caveat=CAVEATS.get(query.get("done", "")),
             now_ms=self._now_ms(),
@@ -351,7 +358,7 @@ class Console:
         result = await (FORMS[name].submit(api, form) if name in FORMS else perform_action(api, name, form))
         if not isinstance(result, FormResponse):
             return RedirectResponse(result, HTTPStatus.SEE_OTHER, HEADERS)
-        body = self._render(request, report, _template_of(name), result.content, form=form)
+        body = self._render(request, report, _template_of(name), result.content, query=form, is_submitted=True)
         return await self._respond(request, body, result.status)
 
     async def _read_body(self, request: Request, bytes_max: int, *, decompress: bool = True) -> bytes:

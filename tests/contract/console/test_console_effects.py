@@ -4,6 +4,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
+from artemis.api.console.viewer import COOKIE
 from tests.support.console import Console
 from tests.support.http import Api, snake_instance
 from tests.support.operating import member
@@ -71,7 +72,9 @@ def test_bringing_back_an_instance_says_that_its_machine_keeps_it_out(console):
 def test_a_misspelled_target_gets_the_nearest_match(console):
     target = {**V1, "service": "vaullt"}
     assert "'vault'" in console.get("pull-out", **target).text
-    assert "no registered instance matches" in submit(console, "pull-out", **target).text
+    assert console.post("pull-out", {**AUTHOR, **target}).status_code == 400
+    insisted = console.get(console.get("pull-out", **target).link("strict=off"))
+    assert "no registered instance matches" in console.confirm("pull-out", insisted).text
 
 
 @pytest.mark.slow
@@ -142,3 +145,49 @@ def test_the_buttons_of_a_worker_cover_its_restart(console):
     submit(console, "bring-back", **dict(parse_qsl(urlsplit(machine).query)))
     submit(console, "bring-back", **follow("bring-back"))
     assert console.get("service", id="web").column("State") == ["up"] * 2
+
+
+def pull_out_machine(console, *authors):
+    for by in authors:
+        console.operate("pull-out", machine={"ip": "10.0.0.1"}, by=by)
+
+
+def authors_of_pull_outs(console):
+    return [each["by"] for row in console.api.get("/api/traffic").json()["out"] for each in row["orders"]]
+
+
+def test_a_bring_back_is_previewed_for_the_signed_in_user(console):
+    pull_out_machine(console, "bob", "operate")
+    console.cookies[COOKIE] = console.token("operate")
+    preview = console.get("bring-back", ip="10.0.0.1")
+    (name,) = [attributes["value"] for _, attributes in preview.found if attributes.get("name") == "by"]
+    assert name == "operate"
+    assert preview.rows("Service", "Available afterwards") == [("vault", "none")]
+    assert "is still out: 'bob'" in preview.text
+    assert "This ends" not in preview.text
+    console.confirm("bring-back", preview, by=name)
+    assert authors_of_pull_outs(console) == ["bob"]
+
+
+def test_without_a_name_the_effect_on_several_pull_outs_is_not_guessed(console):
+    pull_out_machine(console, "ann", "bob")
+    page = console.get("bring-back", ip="10.0.0.1")
+    assert (page.column("By"), page.column("Service")) == (["ann", "bob"], [])
+    assert "Enter your name" in page.text
+
+    own = console.get("bring-back", **page.hidden_fields(), by="ann")
+    everything = console.get(own.link("all=on"))
+    assert "This ends the pull-out by 'bob'" in everything.text
+    console.confirm("bring-back", everything)
+    assert authors_of_pull_outs(console) == []
+
+
+def test_a_preview_for_the_only_author_is_not_carried_out_for_another(console):
+    pull_out_machine(console, "bob")
+    preview = console.get("bring-back", ip="10.0.0.1")
+    assert "if you are bob" in preview.text
+    refusal = console.confirm("bring-back", preview, status=400, by="ann")
+    assert "'ann' has no pull-out" in refusal.text
+    assert authors_of_pull_outs(console) == ["bob"]
+    console.confirm("bring-back", console.get(refusal.link("all=on")))
+    assert authors_of_pull_outs(console) == []

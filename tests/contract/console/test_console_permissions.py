@@ -1,6 +1,8 @@
 """The console offers the actions that the API would allow, and no others."""
 
+import asyncio
 from hashlib import sha256
+from urllib.parse import urlencode
 
 import pytest
 
@@ -19,7 +21,7 @@ OF_SERVICE = {"pull-out", "bring-back", "unregister", "canary", "enable-primary"
 
 
 def secured(right, *services, mode="enforce"):
-    console = Console(access=AccessSettings(mode=mode))
+    console = Console(access=AccessSettings(mode=mode), consul=True)
     admin = {"authorization": f"Bearer {console.token('admin')}"}
     instances = [
         snake_instance(service, name, region_id="lab", ip="10.0.0.1", status="up")
@@ -96,3 +98,58 @@ async def test_keys_and_locks_follow_the_prefixes_of_the_token():
     assert [each.allow("dismiss", "orders") for each in (reader, operator)] == [False, True]
     assert not operator.allow("new-token", None)
     assert not authorizer.refused
+
+
+class Team:
+    """A team's token in the console of a registry that it shares with others."""
+
+    def __init__(self):
+        console = self.console = secured("operate", "orders")
+        self.admin = {"authorization": "Bearer admin"}
+        prefixes = {"read_keys": ("",), "write_keys": ("shop/", "shared/shop/")}
+        token = PrefixToken("team", sha256(b"team").digest(), "operate", ("orders",), **prefixes)
+        asyncio.run(console.node.propose(PutPrefixToken(token), timeout_ms=1_000))
+        console.cookies[COOKIE] = "team"
+
+        self.post("pull-out", machine={"ip": "10.0.0.1"}, by="ann", reason="r")
+        session = self.post("sessions/create", ttl_ms=60_000)["session"]["id"]
+        for key, owner in ("shop/plain", None), ("shop/ephemeral", session), ("cart/a", None), ("shared/a", None):
+            self.post("keys/put", key=key, value="", session=owner)
+        holder = console.api.send("PUT", "/v1/session/create", headers=self.admin).json()["ID"]
+        assert console.api.send("PUT", f"/v1/kv/shop/lock?acquire={holder}", headers=self.admin).json() is True
+
+    def post(self, path, **body):
+        response = self.console.api.post(f"/api/{path}", body, **self.admin)
+        assert response.status_code == 200, response.text
+        return response.json()
+
+    def entry(self, key):
+        return self.console.api.get(f"/api/keys/get?key={key}", **self.admin).json()["entry"]
+
+
+@pytest.mark.slow
+def test_every_form_that_a_team_reaches_by_links_opens():
+    console = Team().console
+    pages, forms = ["service?id=orders", "service?id=cart", "traffic", "machines", "find?machine=10.0.0.1"], set()
+    pages += ["keys", *(f"keys?prefix={each}" for each in ("shop/", "cart/", "shared/"))]
+    while pages:
+        links = {each for each in console.get(pages.pop()).links() if "?" in each and each.split("?")[0] in ACTIONS}
+        pages += links - forms
+        forms |= links
+    assert any(each.startswith("bring-back?") for each in forms)
+    assert not [each for each in forms if "ip=" in each or "cart" in each]
+    assert {each for each in forms if each.startswith("edit-key")} == {
+        f"edit-key?{urlencode([parameter])}"
+        for parameter in (("key", "shop/plain"), ("key", "shop/lock"), ("prefix", "shop/"), ("prefix", "shared/"))
+    }
+
+
+@pytest.mark.slow
+def test_a_team_edits_a_key_that_a_consul_session_holds():
+    team = Team()
+    before = team.entry("shop/lock")
+    fields = {**team.console.get("edit-key", key="shop/lock").hidden_fields(), "encoding": "lf", "value": "new"}
+    form = "".join(f"{name}={text}\r\n" for name, text in fields.items()).encode()
+    assert team.console.send("edit-key", form, **{"content-type": "text/plain"}).status_code == 303
+    after = team.entry("shop/lock")
+    assert (after["value"], after["session"], after["lock_index"]) == ("bmV3", before["session"], before["lock_index"])
