@@ -212,7 +212,7 @@ class Scenario:
             "group": ("service_id", "zone_id", "group_id"),
         }[kind]
         named = dict(zip(fields, names, strict=True), region_id=names[0].partition("@")[2] or region.name)
-        await self.sites[region.name].post(f"/api/{path}", {kind: named, **AUTHOR})
+        await self.sites[region.name].post(f"/api/{path}", {kind: named, "strict": False, **AUTHOR})
 
     @step
     async def set_canary(self, region, service, group, percent):

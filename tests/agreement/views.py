@@ -466,7 +466,7 @@ def without_first_machine(rows):
 @view(without_first_machine, imports=False)
 async def pull_out_preview(site, name):
     """The counts of a pull-out's dry run. The node computes them apart from its routing table, so they could differ."""
-    body = {"machine": {"ip": machine(site.name, 1)}, "by": "ann", "reason": "test", "dry_run": True}
+    body = {"machine": {"ip": machine(site.name, 1)}, "by": "ann", "reason": "test", "dry_run": True, "strict": False}
     services = (await site.post("/api/pull-out", body))["services"]
     return [(each["available_before"], each["available"]) for each in services if each["service_id"].lower() == name]
 

@@ -45,7 +45,7 @@ def test_the_commands_of_the_upgrade_procedure_work(artemis, tmp_path):
         ("by-instance", "pull-out by-instance b"),
         ("by-machine", "pull-out --ip 127.0.10.2"),
         ("by-zone", "pull-out by-zone --zone z2 --min-available 1 --for 1h"),
-        ("by-group", "pull-out by-group --group next"),
+        ("by-group", "pull-out by-group --group next --zone z2"),
         ("canary", "canary rollback canary next"),
     ],
 )
@@ -56,6 +56,14 @@ def test_the_commands_of_an_emergency_work(artemis, node, service, line):
     writer.send("POST", "/api/rules/set", share | {"by": "ann", "reason": "version 2"})
     artemis(f"{line} --reason errors")
     assert writer.listed(service) == {"a"}
+
+
+def test_a_bring_back_fails_where_it_could_end_the_pull_out_of_another_author(artemis, node):
+    writer = Writer(node)
+    writer.register(instance("kept-out", "a"), instance("kept-out", "b"))
+    artemis("pull-out kept-out b --by ann --reason errors")
+    assert "older version" in artemis("bring-back kept-out b --by patching --reason patched", 2)
+    assert writer.listed("kept-out") == {"a"}
 
 
 def test_the_calls_of_a_running_application_work(node):

@@ -155,7 +155,7 @@ REGISTRY = [
     post("checks/report", {"region_id": "local", "service_id": "orders", "instance_id": "c", "verdict": "passing"}),
 ]
 TRAFFIC = [
-    operate("pull-out", group={"service_id": "orders", "zone_id": "zone1", "group_id": "unknown"}),
+    operate("pull-out", group={"service_id": "orders", "zone_id": "zone1", "group_id": "unknown"}, strict=False),
     operate("bring-back", machine={"ip": "10.9.9.9"}),
     operate("rules/set", **weights("other", stable=1, next=1)),
     operate("release", service_id="orders", rule="split"),

@@ -117,7 +117,7 @@ def test_a_result_stays_until_something_changes(page, here, service):
     expect(page).not_to_have_url(re.compile("done="))
     page.clock.run_for(6_000)
     assert page.locator(".done").is_visible()
-    post(here, "bring-back", {"instance": key(service, "a"), "by": "bob", "reason": "testing"})
+    post(here, "bring-back", {"instance": key(service, "a"), "by": "bob", "reason": "testing", "all": True})
     expect(page.locator(".done")).to_have_count(0)
 
 

@@ -145,7 +145,7 @@ class Builder:
         self._add(starting, record.permanent, record.unhealthy, record.checked, permanent=True, checks=checks)
 
     def _pull_out(self, *machines):
-        self.post_all("pull-out", [{"machine": machine, **BY} for machine in machines])
+        self.post_all("pull-out", [{"machine": machine, "strict": False, **BY} for machine in machines])
         self.record.pulled_out.update(machine["ip"] for machine in machines)
 
     def _traffic(self):

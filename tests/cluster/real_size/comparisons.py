@@ -167,7 +167,7 @@ def bring_back(run, _record):
     def machine():
         return [row for row in json.loads(run("traffic --all --json").out)["out"] if row["ip"] == FAR_MACHINE["ip"]]
 
-    run(f"bring-back --ip {FAR_MACHINE['ip']} --reason repaired")
+    run(f"bring-back --ip {FAR_MACHINE['ip']} --reason repaired --all")
     assert not machine()
     run(f"pull-out --ip {FAR_MACHINE['ip']} --region {FAR_MACHINE['region_id']} --reason again --no-strict")
 

@@ -67,7 +67,7 @@ GONE = snake_instance("orders", "gone")
 MORE_SETUP = [
     post("registry/register", {"instances": [GONE]}),
     post("registry/unregister", {"instance_keys": [snake_key(GONE)]}),
-    operate("pull-out", instance={"service_id": "orders", "instance_id": "later"}),
+    operate("pull-out", instance={"service_id": "orders", "instance_id": "later"}, strict=False),
     operate("failover", service_id="orders-remote", regions=["eu"]),
     coordinate(
         "locks/acquire", name="primary/shop", session=WAITER, instance={"service_id": "shop", "instance_id": "a"}

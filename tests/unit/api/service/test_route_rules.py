@@ -226,7 +226,11 @@ def test_pulling_out_the_last_instance_of_a_weighted_group_says_where_its_share_
         ("rules/set", {"canary": canary(101)}, "<= 100.0"),
         ("rules/set", {}, "must have either groups or canary"),
         ("rules/set", {"canary": canary(1), "service_id": "order"}, "Did you mean 'orders'?"),
-        ("rules/set", {"canary": canary(1, "nxet"), "strict": True}, "Did you mean 'next'? Nothing was changed."),
+        (
+            "rules/set",
+            {"canary": canary(1, "nxet"), "strict": True},
+            "Nothing was changed. To make the change anyway, set strict to false",
+        ),
         ("rules/rollback", {"group_id": "nxet"}, "Did you mean 'next'?"),
         ("rules/delete", {"rule": "canray"}, "Did you mean 'canary'?"),
         ("release", {"service_id": "order"}, "Did you mean 'orders'?"),

@@ -163,7 +163,7 @@ async def test_a_pull_out_shows_in_lookups_watches_and_reports():
     assert {row.event.event for row in history.rows} == {"registered", "pull-out", "pulled-out"}
     findings = await layer.reports.diagnosis(None, None, None, dns_resolves_hosts=False).of_instance("Orders", "I1")
     assert [finding.code for finding in findings] == ["pulled-out"]
-    await layer.traffic.change(call(), target, Intent(by), out=False, names_region=True)
+    await layer.traffic.bring_back(call(), Wanted(target, "lab"), Intent(by))
     assert await listed(layer) == ["i1", "i2", "i3"]
 
 

@@ -55,7 +55,7 @@ def slow(site, monkeypatch):
     return site
 
 
-@pytest.mark.parametrize("line", ["machines", "kv delete a --dry-run"])
+@pytest.mark.parametrize("line", ["machines", "pull-out orders a --reason r"])
 def test_a_slow_response_is_awaited_and_not_taken_for_a_missing_leader(slow, line):
     printed = slow.run(line)
     assert ("orders" in slow.stdout, "leader" in printed) == (True, False)
