@@ -12,6 +12,7 @@ from http import HTTPStatus
 from starlette.exceptions import HTTPException
 
 from artemis.api.http.auth import authorize
+from artemis.api.http.errors import with_status
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.routing import ApiRoute
 from artemis.api.load.limits import ResourceLimits
@@ -53,7 +54,7 @@ class Admission:
             try:
                 guard.check_audit()
             except Unavailable as exc:
-                raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, exc.message) from None
+                raise with_status(HTTPStatus.SERVICE_UNAVAILABLE, exc) from None
         if operation.rate_limit is None:
             return True
         if (plans := scope.get(PLANS)) is not None and plans.is_counted:

@@ -21,7 +21,7 @@ from starlette.exceptions import HTTPException
 from starlette.types import Scope
 
 from artemis.api.common.errors import PermissionDenied, Unauthenticated
-from artemis.api.http.errors import denied_service_header
+from artemis.api.http.errors import denied_service_header, with_status
 from artemis.api.server.header_cache import TOKEN_HEADERS
 from artemis.api.server.request_age import CERTIFICATE
 from artemis.api.service.access.authenticator import Authenticator
@@ -116,12 +116,12 @@ def _interruption(grant: Grant, denial: ArtemisError) -> HTTPException:
 def denial_error(denial: ArtemisError, headers: Mapping[str, str] | None = None) -> HTTPException:
     """The HTTP error for one of ``DENIALS``."""
     if isinstance(denial, Unauthenticated):
-        return HTTPException(HTTPStatus.UNAUTHORIZED, denial.message, {**_CHALLENGE, **(headers or {})})
+        return with_status(HTTPStatus.UNAUTHORIZED, denial, {**_CHALLENGE, **(headers or {})})
     if isinstance(denial, PermissionDenied):
-        return HTTPException(HTTPStatus.FORBIDDEN, denial.message, {**denied_service_header(denial), **(headers or {})})
+        return with_status(HTTPStatus.FORBIDDEN, denial, {**denied_service_header(denial), **(headers or {})})
     if isinstance(denial, KeyPending):  # the challenge says that other credentials might work at once (RFC 9110)
-        return HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, denial.message, {**_CHALLENGE, **(headers or {})})
-    return HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, denial.message, headers)
+        return with_status(HTTPStatus.SERVICE_UNAVAILABLE, denial, {**_CHALLENGE, **(headers or {})})
+    return with_status(HTTPStatus.SERVICE_UNAVAILABLE, denial, headers)
 
 
 def credentials_of(scope: Mapping[str, Any]) -> ClientCredentials:

@@ -7,7 +7,7 @@ Every error message names the invalid part of the request and the values that ar
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from http import HTTPStatus
 from urllib.parse import quote
 
@@ -46,8 +46,12 @@ def bad_request(message: str, reason_code: ReasonCode | None = None) -> HTTPExce
 
 def invalid_field(field: str, rule: str) -> HTTPException:
     """HTTP 400 that also names ``field`` in a header, for clients that retry with another value."""
-    error = InvalidInput(field, rule)
-    return HTTPException(HTTPStatus.BAD_REQUEST, error.message, cause_headers(error))
+    return with_status(HTTPStatus.BAD_REQUEST, InvalidInput(field, rule))
+
+
+def with_status(status_code: int, error: ArtemisError, headers: Mapping[str, str] | None = None) -> HTTPException:
+    """The HTTP error with the message of ``error``, and with the headers that state its cause."""
+    return HTTPException(status_code, error.message, {**cause_headers(error), **(headers or {})})
 
 
 def unknown_parameter(name: str, known: Iterable[str]) -> HTTPException:

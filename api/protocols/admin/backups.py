@@ -7,9 +7,9 @@ from http import HTTPStatus
 from weakref import finalize
 
 import msgspec
-from starlette.exceptions import HTTPException
 
 from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.errors import with_status
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.http.streaming import paced
@@ -35,7 +35,7 @@ class BackupRoute:
                 self._deps.options.read(request, default="linearizable")
             )
         except Unavailable as exc:
-            raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, exc.message) from exc
+            raise with_status(HTTPStatus.SERVICE_UNAVAILABLE, exc) from exc
         if self._streams.total():
             # Only one backup at a time: each keeps the old version of all state that changes while it is sent.
             text = "this node is sending a backup to another client; try again later, or ask another node"

@@ -14,7 +14,7 @@ from artemis.api.config.settings import Consistency
 from artemis.api.http.auth import denial_error
 from artemis.api.http.compression import GZIP_HEADERS
 from artemis.api.http.dependencies import Dependencies
-from artemis.api.http.errors import cause_headers, denied_service_header, error_body
+from artemis.api.http.errors import cause_headers, denied_service_header, error_body, with_status
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.response_cache import Content, ResponseBody
 from artemis.api.http.responses import (
@@ -139,7 +139,7 @@ def error_response(
     if isinstance(exc, PermissionDenied) and operation.permission == "operate" and is_limited:
         # A token that is limited to other services gets HTTP 403, like a token without the permission. The snake_case
         # format has no error code that distinguishes a denial from a bad request.
-        raise HTTPException(HTTPStatus.FORBIDDEN, exc.message)
+        raise with_status(HTTPStatus.FORBIDDEN, exc)
     if isinstance(exc, ArtemisError):
         plane: Plane = "registry" if is_write else "discovery"
         exc = refusal_for(deps, exc, plane if isinstance(dialect, Java) else None)
@@ -163,7 +163,7 @@ def status_response(deps: Dependencies, request: ApiRequest, exc: Refusal | Arte
     if isinstance(exc, ReadDenied):
         raise denial_error(exc)
     if type(exc) in _STATUS_CODES:
-        raise HTTPException(_STATUS_CODES[type(exc)], exc.message)
+        raise with_status(_STATUS_CODES[type(exc)], exc)
     refusal, node = refusal_for(deps, exc), deps.node
     status_code = HTTPStatus.SERVICE_UNAVAILABLE if isinstance(exc, Unavailable) else HTTPStatus.BAD_REQUEST
     body = error_body(HTTPException(status_code, refusal.message), request.scope["path"], deps.layer.clock.now_ms())

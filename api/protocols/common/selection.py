@@ -23,7 +23,7 @@ from artemis.access.scopes import ServiceScope
 from artemis.api.common.text import shown
 from artemis.api.http.cache import EncodedServices, ServiceEncoder, Wanted
 from artemis.api.http.dependencies import Dependencies
-from artemis.api.http.errors import bad_request, unknown_parameter
+from artemis.api.http.errors import bad_request, cause_headers, unknown_parameter
 from artemis.api.http.options import option_named
 from artemis.api.http.requests import ApiRequest
 from artemis.api.protocols.common.lists import LineBatch
@@ -49,7 +49,8 @@ async def wait_for_read(deps: Dependencies, options: ReadOptions) -> ReadResult:
     try:
         return await deps.layer.consistency.wait(options)
     except Unavailable as exc:
-        raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, refusal_for(deps, exc).message) from exc
+        message = refusal_for(deps, exc).message
+        raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, message, cause_headers(exc)) from exc
 
 
 def view_options(deps: Dependencies, request: ApiRequest) -> ReadOptions:

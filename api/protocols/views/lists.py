@@ -9,7 +9,7 @@ from http import HTTPStatus
 from starlette.exceptions import HTTPException
 
 from artemis.api.http.dependencies import Dependencies
-from artemis.api.http.errors import bad_request
+from artemis.api.http.errors import bad_request, with_status
 from artemis.api.http.options import option_named
 from artemis.api.http.readers import ReaderProtocol
 from artemis.api.http.requests import ApiRequest
@@ -52,9 +52,9 @@ class ListRoute:
             else:
                 read, scope = read.with_imports(imports.of_services(services, options.max_stale_ms)), None
         except InvalidInput as exc:  # a view must not report an error with HTTP 200
-            raise bad_request(exc.message) from exc
+            raise with_status(HTTPStatus.BAD_REQUEST, exc) from exc
         except Unavailable as exc:
-            raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, exc.message) from exc
+            raise with_status(HTTPStatus.SERVICE_UNAVAILABLE, exc) from exc
 
         shared = None
         if services is None and selection.wanted is None and selection.rule == view.default_rule:

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from artemis.api.common.errors import NotFound, PermissionDenied, PreconditionFailed, Rejected, StateConflict
 from artemis.api.config.settings import CheckSettings, HttpSettings
 from artemis.api.http.errors import cause_headers
 from artemis.api.programs.cli.apply.run import cluster_error
@@ -56,13 +57,13 @@ def error_from(response, path="/api/pull-out"):
     return raised.value
 
 
-def api_that_fails_with(error):
+def api_that_fails_with(error, settings=None):
     async def propose(*_, **__):
         raise error
 
     node = LoopbackCluster()["n1"]
     node.propose = propose
-    return Api(node)
+    return Api(node, settings)
 
 
 def simulated_cluster():
@@ -106,6 +107,19 @@ def test_a_reason_that_only_later_versions_know_counts_as_none():
 def test_each_style_of_error_response_has_the_reason(api_with_older_member, path, body):
     response = api_with_older_member.post(path, body, **ADMIN)
     assert response.headers.get("x-artemis-reason") == "older-member", response.text
+
+
+@pytest.mark.parametrize("kind", [PermissionDenied, NotFound, StateConflict, PreconditionFailed, Rejected])
+def test_each_kind_of_error_keeps_its_reason_in_each_style_of_response(kind):
+    api = api_that_fails_with(kind("refused", reason_code="no-match"), HttpSettings(consul=True))
+    for method, path, body in (
+        ("POST", "/artemis/api/registry/register.json", {"instances": [camel_instance()]}),
+        ("POST", "/api/keys/put", {"key": "a", "value": ""}),
+        ("POST", "/api/tokens/create", {"id": "a", "right": "read"}),
+        ("PUT", "/v1/agent/service/register", {"Name": "orders", "Address": "10.0.0.1"}),
+    ):
+        response = api.send(method, path, body=body, headers=ADMIN)
+        assert response.headers.get("x-artemis-reason") == "no-match", (path, response.text)
 
 
 @each_form
