@@ -177,8 +177,6 @@ async def perform_action(api: ApiClient, action: str, form: Form) -> str | FormR
         names = ("region_id", "zone_id", "service_id", "instance_id")
         key = {name: instance.get(name, "") for name in names}
         result = await api.write("registry/unregister", {"instance_keys": [key]})
-        for failed in result.content.get("failed_instance_keys") or ():
-            raise ConsoleError(HTTPStatus.BAD_REQUEST, f"Nothing was changed: {failed['error_message']}")
     else:
         result = await api.write(action, _rule_request(form) if action == "release" else _traffic_request(action, form))
     codes = {warning["code"] for warning in result.content.get("warnings", ())}

@@ -15,6 +15,7 @@ from starlette.exceptions import HTTPException
 from starlette.types import ASGIApp, Message, Scope
 
 from artemis.api.http.auth import authorize
+from artemis.api.http.requests import HTTP_ERRORS
 from artemis.api.http.responses import Headers
 from artemis.api.server.extensions import CONNECTION, PLANS
 from artemis.api.service.access.guard import Guard
@@ -27,8 +28,6 @@ Row = dict[str, Any]
 """A snake_case response body, or an object inside one. Fields without a value are absent."""
 
 ROWS_MAX = 1_000
-ERROR_FIELDS = (("error_code", "errorCode"), ("error_message", "message"))
-"""The names of the error code and the error message, in snake_case and in camelCase responses."""
 STALE = (b"x-artemis-consistency", b"stale")
 JSON = (b"content-type", b"application/json")
 
@@ -62,7 +61,7 @@ class ApiClient:
         self._guard = guard
         self._scope = scope
         self._headers = [(name, value) for name, value in scope["headers"] if name == b"host"]
-        self._headers += credentials
+        self._headers += [*credentials, (HTTP_ERRORS, b"true")]
         self._min_revision = min_revision
         self._consistency = [STALE]
         self.may_have_written = False
@@ -149,11 +148,4 @@ class ApiClient:
         reason_code = cast("ReasonCode | None", response_headers.get(b"x-artemis-reason", b"").decode() or None)
         if status != HTTPStatus.OK:
             raise ConsoleError(status, content.get("message") or f"{path}: HTTP {status}", reason_code)
-        outcome = content.get("response_status") or content.get("responseStatus") or {}
-        if outcome.get("status") == "fail":
-            code, text = (outcome.get(name) or outcome.get(other) for name, other in ERROR_FIELDS)
-            status = HTTPStatus.SERVICE_UNAVAILABLE if code == "service-unavailable" else HTTPStatus.BAD_REQUEST
-            # Omit the code "bad-request", which would mislead: the API uses it for any refusal, even for a token that
-            # is limited to other services.
-            raise ConsoleError(status, str(text) if code == "bad-request" else f"{code}: {text}", reason_code)
         return ApiResult(content, int(response_headers.get(b"x-artemis-revision", b"0")))

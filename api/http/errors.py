@@ -1,6 +1,6 @@
 """HTTP errors for requests that cannot be processed: Starlette's ``HTTPException`` with a small JSON body.
 
-Outcomes of the registry are not errors in this sense: they are HTTP 200 with a code in the body (``java-http.md`` 1.3).
+A refusal by the registry has a code in its body instead, and ``protocols/common/statuses.py`` chooses its status.
 Every error message names the invalid part of the request and the values that are allowed.
 """
 

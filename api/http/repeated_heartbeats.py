@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from functools import partial
 from operator import attrgetter
 
@@ -222,7 +222,7 @@ class HeartbeatRepeater:
             members.append(heartbeat)
 
     def _on_finished(self, batch: Batch[int, Renewed], heartbeats: list[RepeatedHeartbeat]) -> None:
-        responses: dict[tuple[str, bytes], ApiResponse] = {}
+        responses: dict[Hashable, ApiResponse] = {}
         # Respond to a large batch group by group, so that it holds up no other work, but within each one's maximum
         # delay. A process that is short of CPU would wake up too late, and leaves the order to its work queue.
         may_pause = not self._account.queue.cpu_share.is_scarce
@@ -241,22 +241,25 @@ class HeartbeatRepeater:
         self,
         batch: Batch[int, Renewed],
         heartbeats: list[RepeatedHeartbeat],
-        responses: dict[tuple[str, bytes], ApiResponse],
+        responses: dict[Hashable, ApiResponse],
     ) -> None:
         """Respond to some heartbeats of a finished batch.
 
         ``responses`` caches the responses built for this batch. Its key has a heartbeat's success body, which
-        identifies the client's API dialect, and for an error also the path, which Eureka's errors show.
+        identifies the client's API dialect. For an error it also has the path, which Eureka's errors show, and whether
+        the client asks for an error status.
         """
+        key: Hashable
         try:
             outcome = batch.result()
         except ArtemisError as exc:
             # Error responses are shared too: on an overloaded node, failing must not cost more than serving.
             for heartbeat in heartbeats:
                 self._record_failure(heartbeat)
-                key = heartbeat.original.scope["path"], heartbeat.body
+                request = heartbeat.original
+                key = request.scope["path"], request.summary.wants_http_errors, heartbeat.body
                 if key not in responses:
-                    responses[key] = self._completed(heartbeat.route.on_refusal(heartbeat.original, exc))
+                    responses[key] = self._completed(heartbeat.route.on_refusal(request, exc))
                 self._send(heartbeat, responses[key])
             return
         for heartbeat in heartbeats:
@@ -264,7 +267,7 @@ class HeartbeatRepeater:
                 heartbeat.original.scope[PLANS].is_counted = True
                 heartbeat.take_connection().serve_repeat()
                 continue
-            key = "", heartbeat.body
+            key = heartbeat.body
             if key not in responses:
                 status = self._node.serving_status()
                 success = ApiResponse(heartbeat.body, "success", status, outcome.revision, "linearizable")

@@ -33,6 +33,7 @@ MAX_STALE_MS = b"x-artemis-max-stale-ms"
 TIMEOUT_MS = b"x-artemis-timeout-ms"
 REQUEST_ID = b"x-artemis-request-id"
 INSTANCE_REVISIONS = b"x-artemis-instance-revisions"
+HTTP_ERRORS = b"x-artemis-http-errors"
 IF_MATCH = b"if-match"
 IF_NONE_MATCH = b"if-none-match"
 OPTION_HEADERS = (
@@ -81,6 +82,7 @@ class HeaderSummary:
         "read",
         "user_agent",
         "values",
+        "wants_http_errors",
         "write",
     )
 
@@ -101,6 +103,9 @@ class HeaderSummary:
         self.user_agent = values.get(b"user-agent", b"")[:USER_AGENT_BYTES_MAX]
         self.is_watching = b"x-artemis-watching" in values
         """Whether the client starts a watch from this read."""
+        # An unknown value counts as true, so that a typing mistake cannot make a failure look like a success.
+        self.wants_http_errors = values.get(HTTP_ERRORS, b"false").strip().lower() not in (b"false", b"0")
+        """Whether the client asks for an HTTP error status where the route's older clients get HTTP 200."""
         self.read: Any = None
         self.write: Any = None
         """``read`` and ``write``: the options of the request, once ``OptionReader`` has parsed them."""

@@ -146,11 +146,14 @@ def make_parser(
     decode = msgspec.json.Decoder(response_type, strict=False).decode
 
     def parse(raw: HttpResponse, node: str) -> ParseResult[T]:
-        http_error = _classify_http_status(raw)
-        if http_error is not None:
-            return http_error
         try:
             response = decode(raw.body)
+        except (msgspec.DecodeError, UnicodeDecodeError) as exc:
+            return _classify_http_status(raw) or _unreadable(exc)
+        # The code in the body says more than an error status, which several codes share.
+        if response.response_status.status != "fail" and (http_error := _classify_http_status(raw)):
+            return http_error
+        try:
             status = response.response_status
             code = status.error_code or "unknown"
             if status.status == "fail" and not (empty_on_not_found and code == "data-not-found"):
@@ -164,8 +167,7 @@ def make_parser(
                 provenance = replace(provenance, consistency=None)
             return Accepted(accept(response, provenance, raw), provenance)
         except (msgspec.DecodeError, UnicodeDecodeError) as exc:
-            # A proxy's page or a truncated response says nothing about the request.
-            return Retryable(f"unreadable response: {exc}")
+            return _unreadable(exc)
         except ArtemisError as exc:
             return exc
 
@@ -181,7 +183,7 @@ def make_plain_parser(response_type: type[T]) -> Parser[T]:
                 return Accepted(msgspec.json.decode(raw.body, type=response_type), parse_provenance(raw, node))
             error = msgspec.json.decode(raw.body, type=_ErrorBody)
         except (msgspec.DecodeError, UnicodeDecodeError) as exc:
-            return _classify_http_status(raw) or Retryable(f"unreadable response: {exc}")
+            return _classify_http_status(raw) or _unreadable(exc)
         if error.code is not None and raw.status in (404, 409, 410):
             return _classify_error_code(raw, error.code, error.message)
         if raw.status == 404:  # during a rolling upgrade, another node may know the route
@@ -273,6 +275,11 @@ def _classify_http_status(raw: HttpResponse) -> Retryable | ArtemisError | None:
             body = msgspec.json.decode(raw.body, type=_BelowMinimumBody)
             return BelowMinimum(body.code, text, remaining=body.remaining)
     return _refused(raw, f"http-{raw.status}", text)
+
+
+def _unreadable(cause: Exception) -> Retryable:
+    """A proxy's page or a truncated response says nothing about the request."""
+    return Retryable(f"unreadable response: {cause}")
 
 
 def _error_message(body: bytes) -> str:

@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"encoding/json"
 	"io"
 	"log"
 	"net"
@@ -22,31 +21,31 @@ const key = `{"instance_keys":[{` + names + `}]}`
 var nodes = []string{"http://127.0.0.1:8081", "http://127.0.0.1:8082", "http://127.0.0.1:8083"}
 var client = http.Client{Timeout: 3 * time.Second}
 
-func send(operation, body string) string {
-	response, err := client.Post(nodes[0]+"/api/registry/"+operation, "application/json", strings.NewReader(body))
+// send returns the HTTP status, or 0 if the node does not respond.
+func send(operation, body string) int {
+	request, _ := http.NewRequest("POST", nodes[0]+"/api/registry/"+operation, strings.NewReader(body))
+	request.Header.Set("Content-Type", "application/json")
+	request.Header.Set("X-Artemis-Http-Errors", "true") // otherwise a failure is HTTP 200
+	response, err := client.Do(request)
 	if err != nil {
 		log.Print(err)
-		return ""
+		return 0
 	}
 	defer response.Body.Close()
-	var result struct {
-		ResponseStatus struct{ Status string } `json:"response_status"`
-	}
 	text, _ := io.ReadAll(response.Body)
-	json.Unmarshal(text, &result)
-	if result.ResponseStatus.Status != "success" {
+	if response.StatusCode != http.StatusOK {
 		log.Printf("%s: %s", operation, text)
 	}
-	return result.ResponseStatus.Status
+	return response.StatusCode
 }
 
 func keepRegistered(stop context.Context) {
 	for operation, body := "register", instance; stop.Err() == nil; {
 		pause := time.Second
-		switch send(operation, body) {
-		case "success":
+		switch status := send(operation, body); {
+		case status == http.StatusOK:
 			operation, body, pause = "heartbeat", key, 20*time.Second/3
-		case "partial_fail":
+		case status == http.StatusNotFound && operation == "heartbeat": // the lease has expired
 			operation, body = "register", instance
 		default:
 			nodes = append(nodes[1:], nodes[0])
@@ -61,7 +60,7 @@ func keepRegistered(stop context.Context) {
 // unregister tries the nodes in turn, for long enough to outlast an election.
 func unregister() {
 	for end := time.Now().Add(15 * time.Second); time.Now().Before(end); time.Sleep(200 * time.Millisecond) {
-		if status := send("unregister", key); status == "success" || status == "partial_fail" {
+		if send("unregister", key) == http.StatusOK {
 			return
 		}
 		nodes = append(nodes[1:], nodes[0])

@@ -11,6 +11,7 @@ import subprocess
 import sysconfig
 import threading
 import tomllib
+from pathlib import Path
 
 import httpx
 import pytest
@@ -84,6 +85,28 @@ def test_the_python_snippets_of_the_manual_print_the_same(comparison, backend, t
     for name, client in ("old-client", old), ("new-client", new):
         with new.node(tmp_path / f"node-of-{name}", free_ports(2)) as node:
             assert python_output(release, client, node, backend, tmp_path / name) == expected
+
+
+REFUSALS = """\
+no such check: Refused data-not-found True
+no author: InvalidInput - True
+minimum: BelowMinimum below-minimum True
+same id: InvalidInput - True
+other's check: InvalidInput - True
+no permission: Refused http-403 True
+no such group: 2
+no such region: 2
+no permission: 4
+"""
+
+
+def test_a_refusal_has_the_same_exception_and_exit_code_with_either_node_and_client(comparison, tmp_path):
+    program, installations = Path(__file__).with_name("refusals_program.py"), (comparison.old, comparison.new)
+    for number, server in enumerate(installations):
+        with server.node(tmp_path / str(number), free_ports(2), "--access=enforce") as node:
+            for host, client in enumerate(installations, 1):
+                done = client.run("python", "-P", program, f"shop{host}", f"127.9.8.{host}", **node.cli_environment)
+                assert (done.stdout, done.returncode) == (REFUSALS, 0), (server.bin, client.bin, done.stderr)
 
 
 @pytest.mark.repetition(of="releases/test_manual_examples.py::test_the_examples_of_a_page_have_the_same_results")

@@ -229,10 +229,7 @@ async def list_traffic(deps: Dependencies, request: DialectRequest) -> ApiRespon
 
 
 def _below_minimum_response(deps: Dependencies, request: DialectRequest, error: BelowMinimum) -> ApiResponse:
-    """Respond with HTTP 409, even in the API dialects that report errors with status 200.
-
-    Otherwise a script that checks only the status would go on to stop the instances.
-    """
+    """Respond with HTTP 409, and with the number of instances that each service would keep."""
     layer = deps.layer
     status = HTTPStatus.CONFLICT
     fault = schemas.BelowMinimumFault(

@@ -49,7 +49,7 @@ route = partial(RouteSpec, root_dialects=DialectPolicy(SNAKE, JAVA))
 
 
 def admin_write(path: str, handler: Handler, operation: Operation) -> RouteSpec:
-    """A POST route that reports a refusal as an HTTP status, and not as HTTP 200 with an error code in the body."""
+    """A POST route whose refusals have no ``response_status``, and distinguish 404 and 409 from 400."""
 
     async def serve(request: DialectRequest) -> ApiResponse:
         try:
@@ -117,7 +117,7 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         route(POST, "/apply", partial(apply.apply, deps), operations.APPLY),
         route(GET, "/apply/definitions", partial(apply.definitions, deps), operations.LIST_DEFINITIONS),
     )
-    yield from api_mounts(deps, "", specs, (BARE,))
+    yield from api_mounts(deps, "", specs, (BARE,), is_own=True)
 
     status = NodeRoutes(deps, components.deployment)
     queries = QueryRouter(deps.node, components.deployment.member_queries)
@@ -134,4 +134,4 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         route(GET, "/debug", status.debug, operations.DEBUG),
         route(POST, "/reload", status.reload, operations.RELOAD),
     )
-    yield from api_mounts(deps, "/status", status_specs, (BARE,))
+    yield from api_mounts(deps, "/status", status_specs, (BARE,), is_own=True)

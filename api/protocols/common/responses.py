@@ -27,6 +27,7 @@ from artemis.api.http.responses import (
     Refusal,
     write_failed,
 )
+from artemis.api.protocols.common.statuses import as_failure
 from artemis.api.protocols.common.warnings import warning_headers
 from artemis.api.protocols.dialects import ResponseKind
 from artemis.api.protocols.dialects.java import Java
@@ -122,11 +123,17 @@ def import_headers(imports: ImportStatuses) -> Headers:
 
 
 def error_response(
-    deps: Dependencies, operation: Operation, kind: ResponseKind, request: DialectRequest, exc: Refusal | ArtemisError
+    deps: Dependencies,
+    operation: Operation,
+    kind: ResponseKind,
+    request: DialectRequest,
+    exc: Refusal | ArtemisError,
+    *,
+    is_own: bool,
 ) -> ApiResponse:
-    """The response to a failed request of the native API: usually HTTP 200 with an error code in the body.
+    """The response to a failed request of the native API, with an error code in the body. May raise ``HTTPException``.
 
-    May raise ``HTTPException``.
+    ``is_own``: no other server has the route, so its clients need not ask for an error status.
     """
     is_write, dialect = operation.writes, request.dialect
     if isinstance(exc, ReadDenied) and isinstance(dialect, Java) and kind in ("lookup", "service"):
@@ -140,21 +147,22 @@ def error_response(
         # A token that is limited to other services gets HTTP 403, like a token without the permission. The snake_case
         # format has no error code that distinguishes a denial from a bad request.
         raise with_status(HTTPStatus.FORBIDDEN, exc)
-    if isinstance(exc, ArtemisError):
-        plane: Plane = "registry" if is_write else "discovery"
-        exc = refusal_for(deps, exc, plane if isinstance(dialect, Java) else None)
-    response_headers = exc.headers
+    refusal = exc if isinstance(exc, Refusal) else refusal_for(deps, exc)
+    dialect_message = refusal.message
+    if isinstance(exc, Unavailable) and isinstance(dialect, Java):
+        dialect_message = f"{_not_up(deps, 'registry' if is_write else 'discovery')} {refusal.message}"
+    response_headers = refusal.headers
     if is_write:
-        response_headers = exc.headers + (NOT_APPLIED if exc.definite else UNKNOWN)
-    return ApiResponse(
-        dialect.encode_error(kind, exc.code, exc.message),
-        exc.code,
+        response_headers = refusal.headers + (NOT_APPLIED if refusal.definite else UNKNOWN)
+    response = ApiResponse(
+        dialect.encode_error(kind, refusal.code, dialect_message),
+        refusal.code,
         deps.node.status(),
         deps.layer.catalog.revision,
-        exc.consistency,
+        refusal.consistency,
         response_headers,
-        dialect.http_statuses.get(exc.code, HTTPStatus.OK),
     )
+    return as_failure(response, request, kind, refusal.code, refusal.message, is_own=is_own)
 
 
 def status_response(deps: Dependencies, request: ApiRequest, exc: Refusal | ArtemisError) -> ApiResponse:

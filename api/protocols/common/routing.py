@@ -75,11 +75,17 @@ def api_mounts(
     specs: Collection[RouteSpec],
     suffixes: Iterable[str] = (BARE, JSON),
     only_prefixes: Iterable[str] | None = None,
+    *,
+    is_own: bool = False,
 ) -> Iterator[Mount]:
-    """Mount ``specs`` at ``/api`` + ``directory``, once for each prefix, with one route for each suffix."""
+    """Mount ``specs`` at ``/api`` + ``directory``, once for each prefix, with one route for each suffix.
+
+    ``is_own``: no other server has these routes, so a failure is an HTTP error by default (``statuses.py``).
+    """
     # The routes of a spec share its error handlers.
+    respond = partial(error_response, deps, is_own=is_own)
     handlers = [
-        (spec, partial(error_response, deps, spec.operation, spec.response), partial(_refuse_rate_limited, deps, spec))
+        (spec, partial(respond, spec.operation, spec.response), partial(_refuse_rate_limited, deps, spec))
         for spec in specs
     ]
     for prefix in only_prefixes or prefixes(deps.settings):

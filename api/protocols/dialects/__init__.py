@@ -12,6 +12,8 @@ from http import HTTPStatus
 from types import MappingProxyType
 from typing import Literal, NamedTuple, Protocol
 
+import orjson
+
 from artemis.api.http.cache import ServiceEncoder
 from artemis.api.http.responses import Code
 from artemis.api.service.validation import FailureReason, ItemFailure
@@ -57,8 +59,8 @@ class Dialect(Protocol):
     """True for snake and rust, whose clients need a closed set of codes, 16-bit ports and no missing strings.
     ``api/DESIGN.md`` lists the other differences."""
     http_statuses: Mapping[Code, HTTPStatus] = MappingProxyType({})
-    """Codes that are not sent as HTTP 200. Java clients treat any other status as a broken node (``java-http.md``
-    4.3)."""
+    """Codes that the clients of this dialect expect with another status than HTTP 200. Java clients treat any other
+    status as a broken node (``java-http.md`` 4.3)."""
 
     success: bytes
     """The encoded status field of a successful response."""
@@ -75,6 +77,10 @@ class Dialect(Protocol):
     def encode_error(self, kind: ResponseKind, code: Code, message: str) -> bytes:
         """The response to a request that failed as a whole."""
         ...
+
+    def with_message(self, body: bytes, message: str) -> bytes:
+        """Add the top-level ``message`` that every body with an HTTP error status has."""
+        return b'%b,"message":%b}' % (body[:-1], orjson.dumps(message))
 
     def encode_write_result(self, kind: ResponseKind, failures: Sequence[ItemFailure], *, by_key: bool) -> bytes:
         """The response to a write that succeeded except for ``failures``.

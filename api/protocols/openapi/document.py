@@ -23,7 +23,7 @@ from artemis.api.http.options import REQUEST_ID_CHARACTERS_MAX
 from artemis.api.http.routing import ApiRoute, walk
 from artemis.api.protocols.admin.schemas import Fault
 from artemis.api.protocols.openapi import coordination, export
-from artemis.api.protocols.openapi.operations import OPERATIONS, DocumentedOperation, Example
+from artemis.api.protocols.openapi.operations import FAILURE, OPERATIONS, DocumentedOperation, Example
 from artemis.api.service.history.chart import PERIODS
 from artemis.api.service.reports.inventory import INSTANCE_COLUMNS, ROWS_MAX, SERVICE_COLUMNS, Health
 from artemis.api.service.reports.machines import MACHINE_COLUMNS
@@ -32,9 +32,10 @@ from artemis.model import Verdict
 Json = dict[str, object]
 
 _DESCRIPTION = (
-    "A strongly consistent service registry. Well-formed requests get HTTP 200, and `response_status` says whether "
-    "they succeeded. Malformed requests get 4xx. Unknown fields are ignored. The operations tagged `coordination` "
-    "differ: they report every failure as an HTTP status, and refuse unknown fields.\n\n"
+    "A strongly consistent service registry. A failure has an HTTP error status and a `message`. For that, the "
+    "operations tagged `registry` and `discovery` require the header `x-artemis-http-errors: true`; without it, they "
+    "respond with HTTP 200 as their older clients expect. They also ignore unknown fields, which the other operations "
+    "refuse. A batch of which only some instances fail gets HTTP 200, with `partial_fail` in `response_status`.\n\n"
     "For existing clients, nodes also serve other path prefixes, the path suffix `.json`, camelCase fields, and the "
     "management API of the Java server. `tests/contract/specs/` in the source describes these, and "
     "`docs/concepts.md` defines serving, available and held instances."
@@ -159,6 +160,10 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
         "and one after this many milliseconds without a change. Each line is a response as described here.",
         {**_COUNT, "minimum": 1, "maximum": INT64_MAX - 1},
     ),
+    "x-artemis-http-errors": (
+        "Report a failure with an HTTP error status, and not with HTTP 200.",
+        {**_TEXT, "enum": ["true"], "default": "true"},
+    ),
     "x-artemis-timeout-ms": ("Timeout of the request.", {**_COUNT, "minimum": 1}),
     "x-artemis-crash": (
         "Reports that the program of the instances has crashed: its exit status, or the name of the fatal signal.",
@@ -171,6 +176,9 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
 }
 """The description and schema of each parameter, by name. Names that begin with ``x-`` are headers, and the others query
 parameters. A qualifier, as in ``history:since``, distinguishes parameters of the same name and is not published."""
+
+_TAGS_WITH_HTTP_200 = ("registry", "discovery")
+"""The operations whose routes send an error status only on request."""
 
 _REVISION: Json = {"x-artemis-revision": {"description": "The revision of the response.", "schema": _COUNT}}
 _RETRY_AFTER: Json = {"retry-after": {"description": "Seconds to wait before a retry at this node.", "schema": _COUNT}}
@@ -216,7 +224,7 @@ def bindings(routes: Iterable[BaseRoute]) -> dict[str, Binding]:
 def document(routes: Iterable[BaseRoute]) -> bytes:
     """``/openapi.json`` for the routes of an application, in UTF-8. It is the same on every node."""
     unused = bindings(routes)
-    kinds: set[type] = {Fault, *export.SCHEMAS}
+    kinds: set[type] = {Fault, FAILURE, *export.SCHEMAS}
     paths: dict[str, Json] = {}
     for tag, operations in OPERATIONS.items():
         for one in operations:
@@ -315,20 +323,23 @@ def _operation(one: DocumentedOperation, tag: str, *, writes: bool) -> Json:
     example = {"response_status": {"error_code": "success", "status": "success"}, **one.example}
     responses: Json = {
         "200": {
-            "description": "The request was processed, which does not imply success.",
+            "description": "The request has succeeded, or for a batch, at least a part of it."
+            if tag == "registry"
+            else "The request has succeeded.",
             "headers": headers,
             "content": _json(one.response, example),
         },
         "429": {
             "description": "Too many requests.",
             "headers": headers | _RETRY_AFTER,
-            "content": _json(one.response),
+            "content": _json(FAILURE),
         },
-        "default": {
-            "description": "The request is malformed, too large or not permitted.",
-            "content": _json(Fault),
-        },
+        "default": {"description": "The request has failed.", "content": _json(FAILURE)}
+        | ({"headers": _OUTCOME} if writes else {}),
     }
+    parameters = one.parameters
+    if tag in _TAGS_WITH_HTTP_200:
+        parameters += ("x-artemis-http-errors!",)  # required, so that generated clients always send it
     if one.conflict is not None:
         responses["409"] = {
             "description": "A condition does not hold.",
@@ -340,7 +351,7 @@ def _operation(one: DocumentedOperation, tag: str, *, writes: bool) -> Json:
         "tags": [tag],
         "summary": one.summary,
         "description": one.description,
-        "parameters": [_parameter(name) for name in one.parameters],
+        "parameters": [_parameter(name) for name in parameters],
         "responses": responses,
     }
     if one.body is not None:

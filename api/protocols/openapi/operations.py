@@ -101,6 +101,19 @@ _WRITE = ("x-artemis-request-id", "x-artemis-timeout-ms")
 _VERSION = described(int, "The revision of the response.", extra_json_schema=admin.INT64)
 _OLDEST = described(int, "The oldest revision that can still be watched.", extra_json_schema=admin.INT64)
 _RENEWED = response("Renewed", failed_instance_keys=list[schemas.FailedKey])
+FAILURE = schemas.derive(
+    "Failure",
+    "A failed request. Only `message` is always present. A batch lists its failed instances, and a watch says whether "
+    "its changes are no longer retained.",
+    admin.Fault,
+    required="message",
+    response_status=schemas.ResponseStatus,
+    failed_instances=list[schemas.FailedInstance],
+    failed_instance_keys=list[schemas.FailedKey],
+    compacted=bool,
+    oldest=_OLDEST,
+    revision=admin.Revision,
+)
 _OPERATED = schemas.refusable("Operated", Effect)
 _RULE_CHANGED = schemas.refusable("RuleChanged", RuleEffect)
 _FILTERS = ("filter:region", "filter:zone", "group", "machine", "tag", "metadata", "health", "team")
@@ -129,8 +142,8 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "renewLeases",
             "Renew leases",
-            "Restarts the lease of each instance. If the status is `partial_fail`, register the listed instances again:"
-            " their leases have expired.",
+            "Restarts the lease of each instance. Register the instances in `failed_instance_keys` again: their leases "
+            "have expired. If that applies to all, the response is HTTP 404.",
             _RENEWED,
             {},
             _WRITE,
@@ -152,7 +165,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "getService",
             "Look up one service",
-            "Shows the serving instances. An unknown service gets the code `bad-request`.",
+            "Shows the serving instances. An unknown service gets HTTP 404.",
             response("FoundService", service=schemas.Service),
             {"service": _SERVICE},
             ("service_id!", "region_id", "zone_id", *_READ_INSTANCES),
@@ -180,11 +193,11 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             "watchChanges",
             "Wait for changes",
             "Responds when something changes after `since`, or after `wait` milliseconds. Repeat at any node with "
-            "the `revision` of the response.",
+            "the `revision` of the response. After HTTP 410, or a streamed line with `compacted`, read the services "
+            "again and continue from the revision of that read.",
             response(
                 "Changes",
-                "`changes`, and the `revision` to continue from. If `compacted` is true, read the services "
-                "again and continue from the revision of that read.",
+                "`changes`, and the `revision` to continue from.",
                 changes=list[schemas.Change],
                 revision=admin.Revision,
                 compacted=bool,

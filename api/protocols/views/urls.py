@@ -26,9 +26,9 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         RouteSpec(GET, "/prometheus", targets.serve, operations.PROMETHEUS, response="services", fast=True),
         RouteSpec(GET, "/traefik", servers.serve, operations.TRAEFIK, response="services", fast=True),
     ]
-    yield from api_mounts(deps, "/discovery", lists, (BARE,))
+    yield from api_mounts(deps, "/discovery", lists, (BARE,), is_own=True)
     members = RouteSpec(GET, "/prometheus", partial(serve_members, deps), operations.PROMETHEUS, response="nodes")
-    yield from api_mounts(deps, "/cluster", [members], (BARE,))
+    yield from api_mounts(deps, "/cluster", [members], (BARE,), is_own=True)
     serve = partial(serve_envoy, deps, views, DiscoveryRequests())
     envoy = RouteSpec(POST, "/discovery:endpoints", serve, operations.ENVOY, fast=True)
     yield Mount("/v3", routes=list(foreign_routes(deps, [envoy])))

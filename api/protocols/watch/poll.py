@@ -23,9 +23,10 @@ from artemis.api.http.options import read_number, read_parameters
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.common.long_poll import next_changes
 from artemis.api.protocols.common.responses import import_headers
+from artemis.api.protocols.common.statuses import as_failure
 from artemis.api.protocols.dialects import Dialect
 from artemis.api.protocols.dialects.parsing import DialectRequest
-from artemis.api.protocols.watch.common import BatchEncoder, read_naming, read_query_params, subscribe
+from artemis.api.protocols.watch.common import COMPACTED, BatchEncoder, read_naming, read_query_params, subscribe
 from artemis.api.protocols.watch.http_stream import WatchStream, read_bookmark_s
 from artemis.api.service.discovery.feed import Behind, Subscription
 from artemis.api.service.discovery.imports import ImportStatuses
@@ -62,7 +63,7 @@ class WatchPoll:
         with subscribe(self._deps, request.scope, request.grant, since, params) as subscription:
             batch = await next_changes(subscription, request, wait_ms if bookmark_s is None else 0)
         if isinstance(batch, Behind):
-            return self._compacted(request.dialect, batch, level)
+            return self._compacted(request, batch, level)
         self._watches.check_health(idle=not batch.changes)
         imports = self._imports(subscription, options.max_stale_ms) if self._deps.layer.catalog.regions else ()
         self._watches.counters.sent("poll" if bookmark_s is None else "stream", batch)
@@ -80,9 +81,10 @@ class WatchPoll:
             return imports.of_list(subscription.regions, max_stale_ms)
         return imports.of_services(subscription.services, max_stale_ms)
 
-    def _compacted(self, dialect: Dialect, behind: Behind, level: Consistency) -> ApiResponse:
+    def _compacted(self, request: DialectRequest, behind: Behind, level: Consistency) -> ApiResponse:
         self._watches.counters.compacted += 1
         revision = self._deps.layer.catalog.revision
-        body = self._encoders[dialect].compacted(behind)
+        body = self._encoders[request.dialect].compacted(behind)
         headers = [(b"x-artemis-compacted", b"%d" % behind.oldest)]
-        return ApiResponse(body, "data-not-found", self._node.serving_status(), revision, level, headers)
+        response = ApiResponse(body, "data-not-found", self._node.serving_status(), revision, level, headers)
+        return as_failure(response, request, "watch", "data-not-found", COMPACTED)

@@ -161,7 +161,7 @@ class DiscoveryRoutes:
                 table = await self._deps.layer.router.table(service, encoder.rule)
                 fragment = await encoder.encode_in_slices(service.service_id, records, table)
         elif dialect.strict:
-            raise Refusal("bad-request", f"Service not found: {canonical(service_id)}", consistency=read.level)
+            raise Refusal("data-not-found", f"Service not found: {canonical(service_id)}", consistency=read.level)
         else:
             fragment = dialect.unknown_service(service_id)
         if len(fragment) >= HOLD_STEP_BYTES:

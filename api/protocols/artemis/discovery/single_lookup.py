@@ -45,6 +45,9 @@ class _SingleInstanceDialect(Snake):
     def encode_error(self, kind: ResponseKind, code: Code, message: str) -> bytes:
         return orjson.dumps({"success": False, "message": message})
 
+    def with_message(self, body: bytes, message: str) -> bytes:
+        return body  # it has one already
+
     def picked(self, record: Record, table: RoutingTable) -> bytes:
         return b'{"success":true,"instance":%b}' % self._rows((record,), table)
 

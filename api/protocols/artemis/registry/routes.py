@@ -23,8 +23,9 @@ from artemis.api.http.errors import bad_request, invalid_field
 from artemis.api.http.options import WriteOptions, call_context
 from artemis.api.http.responses import NOT_APPLIED, ApiResponse, Headers, Refusal
 from artemis.api.protocols.artemis.registry.renewal_times import RENEWALS, RenewalTimes
+from artemis.api.protocols.common.statuses import as_failure
 from artemis.api.protocols.common.warnings import warning_headers
-from artemis.api.protocols.dialects import Dialect, ResponseKind
+from artemis.api.protocols.dialects import FAILURE_CODES, Dialect, ResponseKind
 from artemis.api.protocols.dialects.bodies import WriteBody
 from artemis.api.protocols.dialects.parsing import DialectRequest, parse_write
 from artemis.api.service import crashes
@@ -67,7 +68,7 @@ class RegistryRoutes:
         options = self._deps.options.write(request)
         body = await parse_write(request, self._deps.settings)
         if not body.instances:
-            return self._empty_write("register", request.dialect, body)
+            return self._empty_write("register", request, body)
         call = call_context(request, options)
         policy = self._policy(request.dialect)
         specs = list(filter(None, body.instances))
@@ -78,24 +79,24 @@ class RegistryRoutes:
             headers += warning_headers(self._deps, await hiding_nodes.warnings_about(registered))
         if not all(map(looks_usual, specs)):
             headers += warning_headers(self._deps, _value_warnings(specs, result))
-        return self._respond("register", request.dialect, body, result, headers)
+        return self._respond("register", request, body, result, headers)
 
     async def unregister(self, request: DialectRequest) -> ApiResponse:
         options = self._deps.options.write(request)
         crash = _crash_of(request)
         body = await parse_write(request, self._deps.settings)
         if not body.instances and not body.keys:
-            return self._empty_write("unregister", request.dialect, body)
+            return self._empty_write("unregister", request, body)
         call = call_context(request, options)
         policy = self._policy(request.dialect)
         result = await self._registration.unregister(call, body.items, policy, _if_match(options, body), crash=crash)
-        return self._respond("unregister", request.dialect, body, result, _conflict_headers(result))
+        return self._respond("unregister", request, body, result, _conflict_headers(result))
 
     async def heartbeat(self, request: DialectRequest) -> ApiResponse:
         options = self._deps.options.write(request)
         body = await parse_write(request, self._deps.settings)
         if not body.instances and not body.keys:
-            return self._empty_write("heartbeat", request.dialect, body)
+            return self._empty_write("heartbeat", request, body)
         call = call_context(request, options)
         policy = self._policy(request.dialect)
         items = body.items
@@ -103,10 +104,10 @@ class RegistryRoutes:
         if RENEWALS in request.raw_headers:
             times = RenewalTimes(self._deps.layer.catalog, items)
             result = await self._registration.renew(call, items, policy, expected_revision)
-            response = self._respond("heartbeat", request.dialect, body, result, times.headers(result.failures))
+            response = self._respond("heartbeat", request, body, result, times.headers(result.failures))
         else:
             result = await self._registration.renew(call, items, policy, expected_revision)
-            response = self._respond("heartbeat", request.dialect, body, result)
+            response = self._respond("heartbeat", request, body, result)
             # Attach the renewed leases, so that ``http/repeats.py`` can serve an identical later heartbeat without this
             # handler, by renewing them and reusing this response.
             response.renewed = result.leases
@@ -120,33 +121,36 @@ class RegistryRoutes:
     def _policy(self, dialect: Dialect) -> WritePolicy:
         return self._rust_policy if dialect.strict else self._java_policy
 
-    def _empty_write(self, kind: ResponseKind, dialect: Dialect, body: WriteBody) -> ApiResponse:
+    def _empty_write(self, kind: ResponseKind, request: DialectRequest, body: WriteBody) -> ApiResponse:
         # The Rust server accepted an empty list. Only its API had lists of keys, so those may be empty in any dialect.
-        if body.keys is not None or (body.instances is not None and dialect.strict):
+        if body.keys is not None or (body.instances is not None and request.dialect.strict):
             result = WriteResult((), self._deps.layer.catalog.revision, 0, committed=False)
-            return self._respond(kind, dialect, body, result)
+            return self._respond(kind, request, body, result)
         raise Refusal("bad-request", NO_INSTANCES, headers=warning_headers(self._deps, _field_warnings(body)))
 
     def _respond(
         self,
         kind: ResponseKind,
-        dialect: Dialect,
+        request: DialectRequest,
         body: WriteBody,
         result: WriteResult,
         headers: Sequence[tuple[bytes, bytes]] = (),
     ) -> ApiResponse:
         if body.ignored or body.ignored_outside:
             headers = [*headers, *warning_headers(self._deps, _field_warnings(body))]
-        if result.failures and not result.applied:
-            headers = [*NOT_APPLIED, *headers]
-        return ApiResponse(
-            dialect.encode_write_result(kind, result.failures, by_key=bool(body.keys)),
+        response = ApiResponse(
+            request.dialect.encode_write_result(kind, result.failures, by_key=bool(body.keys)),
             "partial_fail" if result.failures else "success",
             self._deps.node.serving_status(),
             result.revision,
             "linearizable" if result.committed else None,
             headers,
         )
+        if result.applied or not result.failures:
+            return response  # also after a partial failure: an HTTP error would claim that nothing has changed
+        response.raw_headers[:0] = NOT_APPLIED
+        first = result.failures[0]
+        return as_failure(response, request, kind, FAILURE_CODES[first.reason], first.detail)
 
 
 def _field_warnings(body: WriteBody) -> Iterator[InputWarning]:

@@ -92,6 +92,20 @@ async def test_a_heartbeat_with_a_long_jwt_is_a_repeat_until_that_expires():
     await server.close()
 
 
+@virtual
+async def test_repeats_that_fail_together_each_get_the_status_that_they_ask_for():
+    server = Server()
+    requests = [heartbeat("a"), heartbeat("b", headers=b"x-artemis-http-errors: true\r\n"), heartbeat("c")]
+    connections = [await server.connect(request, name) for request, name in zip(requests, "abc", strict=True)]
+    await server.begin_period()
+    cycles = [connection.cycle for connection in connections]
+    server.node.cut_off = True
+    sent = await asyncio.gather(*map(partial(server.send, idle_s=IDLE_S), connections, requests))
+    assert [response[:12] for response in sent] == [b"HTTP/1.1 200", b"HTTP/1.1 503", b"HTTP/1.1 200"]
+    assert [connection.cycle for connection in connections] == cycles
+    await server.close()
+
+
 async def transcript(event, headers, fast_path):
     """What a client sees of four heartbeats, and the registry makes of them, with ``event`` after the first."""
     server = Server(fast_path=fast_path, rate_limits={"heartbeat": 3 if event.endswith("rate limit") else 1_000})
