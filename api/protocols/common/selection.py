@@ -3,9 +3,9 @@
 A *view* is a read-only listing of the registry in the format of another system, such as Prometheus. *Imports* are the
 local copies of the services of other regions.
 
-``services``, ``region``, ``zone`` (comma-separated) and ``metadata`` (``key:value``; all must match) select instances.
-``all=true`` includes those that get no traffic. ``from`` names regions whose imports are listed instead of the local
-services. ``rule`` names the route rule that gives the weights, or ``none``.
+``services``, ``region``, ``zone`` (comma-separated), ``metadata`` (``key:value``) and ``tag`` (all must match) select
+instances. ``all=true`` includes those that get no traffic. ``from`` names regions whose imports are listed instead of
+the local services. ``rule`` names the route rule that gives the weights, or ``none``.
 An unknown parameter is HTTP 400, because a misspelled filter would otherwise select everything.
 """
 
@@ -35,7 +35,7 @@ from artemis.errors import Unavailable
 from artemis.model import canonical
 from artemis.traffic.weights import CANARY
 
-_PARAMETERS = ("services", "region", "zone", "metadata", "all", "from", "rule")
+_PARAMETERS = ("services", "region", "zone", "metadata", "tag", "all", "from", "rule")
 RULE_CHARACTERS_MAX = 256
 FROM_WITH_SERVICES = "from: cannot be combined with services; name an imported service with its region, as in orders@eu"
 
@@ -87,12 +87,20 @@ def read_rule(query: Iterable[tuple[str, str]], default: str = CANARY) -> str:
     return rule
 
 
+def read_tags(query: Iterable[tuple[str, str]]) -> list[str]:
+    """Parse all ``tag`` parameters. Raises ``HTTPException`` (400)."""
+    tags = [value for name, value in query if name == "tag"]
+    if not all(map(str.strip, tags)):  # an unset shell variable must not select every instance
+        raise bad_request("tag: must not be empty")
+    return tags
+
+
 def read_selection(deps: Dependencies, query: Sequence[tuple[str, str]], default_rule: str) -> Selection:
     """Parse the query of a view. Raises ``HTTPException`` (400)."""
     given: defaultdict[str, list[str]] = defaultdict(list)
     for name, value in query:
         if name in _PARAMETERS:
-            given[name] += [value] if name in ("metadata", "rule") else value.split(",")
+            given[name] += [value] if name in ("metadata", "tag", "rule") else value.split(",")
         elif option_named(name) is None:
             raise unknown_parameter(name, _PARAMETERS)
     for name, values in given.items():
@@ -111,7 +119,7 @@ def read_selection(deps: Dependencies, query: Sequence[tuple[str, str]], default
     for name in given["services"]:
         services.setdefault(canonical(name), name)
     metadata = [(key, value) for key, _, value in pairs]
-    wanted = deps.layer.discovery.instance_filter(given["region"], given["zone"], metadata)
+    wanted = deps.layer.discovery.instance_filter(given["region"], given["zone"], metadata, given["tag"])
     healthy = None if "true" in given["all"] else True
     rule = read_rule(query, default_rule)
     return Selection(tuple(services.values()) or None, wanted, healthy, tuple(given["from"]), rule)

@@ -106,6 +106,11 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
     "group": ("Only instances in this group. Those that name none are in `default`.", _TEXT),
     "machine": ("Only instances at this address.", _TEXT),
     "tag": ("Only instances with this tag. May be repeated.", _TEXT),
+    "lookup:tag": (
+        "Only instances with this tag, such as `primary`, in any case. Each metadata entry is a tag `key=value`. "
+        "May be repeated. Watches have no such filter.",
+        {**_TEXT, "pattern": r"\S"},
+    ),
     "metadata": ("Only instances with this metadata: `key=value`, or `key` for any value. May be repeated.", _TEXT),
     "team": ("Only the services of this team, or with `-` those without one.", _TEXT),
     "teams:name": ("Only this team.", _TEXT),

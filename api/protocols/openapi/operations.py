@@ -95,7 +95,7 @@ _COPY = {"name": "eu", "state": "current", "age_ms": 500, "revision": 1, "instan
 _POLICY = {"service_id": "orders", "regions": ["eu"], "min_up": 2, "by": "ann", "reason": "second site"}
 _DEGRADED = described(str, "Why the member's history database was not used, or lacks the latest events.")
 _READ = ("x-artemis-consistency", "x-artemis-min-revision", "x-artemis-max-stale-ms", "x-artemis-timeout-ms")
-_READ_INSTANCES = (*_READ, "x-artemis-instance-revisions", "rule")
+_READ_INSTANCES = (*_READ, "x-artemis-instance-revisions", "rule", "lookup:tag")
 _WRITE = ("x-artemis-request-id", "x-artemis-timeout-ms")
 
 _VERSION = described(int, "The revision of the response.", extra_json_schema=admin.INT64)

@@ -10,6 +10,7 @@ from itertools import chain
 
 from artemis.access.scopes import ServiceScope
 from artemis.api.common.errors import PermissionDenied
+from artemis.api.common.foreign.metadata import tags_of
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.principal import Principal
 from artemis.api.service.access.read_limits import readable, require_reads
@@ -66,10 +67,18 @@ class DiscoveryService:
         return set() if scope is None else {each for each in service_ids if not scope.covers(each)}
 
     def instance_filter(
-        self, regions: Iterable[str] = (), zones: Iterable[str] = (), metadata: Iterable[tuple[str, str]] = ()
+        self,
+        regions: Iterable[str] = (),
+        zones: Iterable[str] = (),
+        metadata: Iterable[tuple[str, str]] = (),
+        tags: Iterable[str] = (),
     ) -> Callable[[Instance], bool] | None:
-        """A test for instances in any of the regions and zones that have all the metadata. None: no filter."""
+        """A test for instances in any of the regions and zones that have all the metadata and tags. None: no filter.
+
+        As in DNS and Consul's API, tags match in any case, and each metadata entry is a tag ``key=value``.
+        """
         region_ids, zone_ids, entries = set(map(canonical, regions)), set(map(canonical, zones)), set(metadata)
+        wanted_tags = set(map(canonical, tags))
 
         def is_in_region(instance: Instance) -> bool:
             if region_id := canonical(instance.region_id):
@@ -81,9 +90,10 @@ class DiscoveryService:
                 (not region_ids or is_in_region(instance))
                 and (not zone_ids or canonical(instance.zone_id) in zone_ids)
                 and (not entries or entries <= (instance.metadata or {}).items())
+                and (not wanted_tags or wanted_tags.issubset(map(canonical, tags_of(instance))))
             )
 
-        return matches if region_ids or zone_ids or entries else None
+        return matches if region_ids or zone_ids or entries or wanted_tags else None
 
     async def lookup(
         self, options: ReadOptions, service_ids: Sequence[str], region_id: str | None, zone_id: str | None

@@ -101,7 +101,10 @@ def test_parameters_choose_instances(query: str, ports: list[int]) -> None:
 @pytest.mark.parametrize(
     ("query", "message"),
     [
-        ("service=a", "'service': is unknown; the parameters are services, region, zone, metadata, all, from, rule"),
+        (
+            "service=a",
+            "'service': is unknown; the parameters are services, region, zone, metadata, tag, all, from, rule",
+        ),
         ("services=", "services: must not be empty"),
         ("zone=a,,b", "zone: must not be empty"),
         ("metadata=a", "metadata: must be key:value, not 'a'"),

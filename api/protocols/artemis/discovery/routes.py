@@ -11,7 +11,7 @@ from functools import partial
 import orjson
 
 from artemis.api.common.text import is_blank, shown
-from artemis.api.http.cache import Wanted, list_pieces, trimmed
+from artemis.api.http.cache import ServiceEncoder, Wanted, list_pieces, trimmed
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.json_bounds import SERVICES_MAX, VALUES_PER_SERVICE
@@ -21,7 +21,7 @@ from artemis.api.http.responses import ApiResponse, ReadBasis, Refusal
 from artemis.api.http.streaming import collect
 from artemis.api.protocols.artemis.discovery.single_lookup import SingleLookup
 from artemis.api.protocols.common.responses import basis_of, body_response, read_response
-from artemis.api.protocols.common.selection import read_rule
+from artemis.api.protocols.common.selection import read_rule, read_tags
 from artemis.api.protocols.common.warnings import warning_header
 from artemis.api.protocols.dialects import DataMap, Dialect
 from artemis.api.protocols.dialects.bodies import read_lookup, read_query, read_service, read_single_lookup
@@ -30,6 +30,7 @@ from artemis.api.service.discovery.consistency import ReadOptions, ReadResult
 from artemis.api.service.discovery.routing import NO_RULE
 from artemis.api.service.slicing import BATCH_BYTES, LIGHT_BATCH_SIZE, Slicer, slices
 from artemis.api.service.work import HOLD_STEP_BYTES, hold
+from artemis.catalog.services import ServiceView
 from artemis.changes import Change, Compacted, wire_instance
 from artemis.model import canonical
 from artemis.traffic.weights import CANARY
@@ -74,11 +75,12 @@ class DiscoveryRoutes:
             # Java clients refresh all their services in one lookup, so it fails only if they may read none of them.
             permitted = [name for name in names if name not in denied] or names
             warnings = [warning_header(f"{shown(min(denied))}: is shown as empty, because the token may not read it.")]
+        wanted = _instance_filter(self._deps, request)
         read, found = await self._discovery.lookup(options, permitted, body.region_id, body.zone_id)
         self._deps.readers.record(request, "artemis", tuple(permitted))
         basis = None if warnings else self._basis(request, options, read, tuple(names))
         encoder = dialect.revised_service if options.instance_revisions else dialect.service
-        if len(names) == 1 and found:  # fast path for one service; the general path below costs 10% more
+        if len(names) == 1 and found and wanted is None:  # fast path; the general path below costs 10% more
             service = found[names[0]]
             if service.routed:
                 encoder = encoder.with_rule(_rule(request))
@@ -96,11 +98,17 @@ class DiscoveryRoutes:
         if len(names) > LIGHT_BATCH_SIZE:
             await Slicer().spend(len(names))
         encoder, identity = encoder.with_rule(_rule(request)), None
-        if request.summary.accepts_gzip:
+        if request.summary.accepts_gzip and wanted is None:  # the key of a compressed body does not have the filter
             versions = tuple([self._services.version(found[name]) if name in found else None for name in names])
             identity = ("lookup", encoder, tuple(names), () if permitted is names else tuple(permitted)), versions
-        batches = self._services.many(encoder, services.values())
-        encoded = dict(zip(services, [fragment async for batch in batches for fragment in batch], strict=True))
+        if wanted is None:
+            batches = self._services.many(encoder, services.values())
+            encoded = dict(zip(services, [fragment async for batch in batches for fragment in batch], strict=True))
+        else:
+            encoded, slicer = {}, Slicer()
+            for service_id, service in services.items():
+                encoded[service_id] = await self._encode_matching(encoder, service, wanted)
+                await slicer.spend(1 + len(service))
         fragments = [
             encoded[found[name].service_id] if name in found else dialect.unknown_service(name) for name in names
         ]
@@ -115,6 +123,12 @@ class DiscoveryRoutes:
         response.identity = identity
         response.basis = basis
         return response
+
+    async def _encode_matching(self, encoder: ServiceEncoder, service: ServiceView, wanted: Wanted) -> bytes:
+        """Encode a service with only the ``wanted`` instances, which may be none. The result is not cached."""
+        records = await self._services.visible_records(service, wanted)
+        table = await self._deps.layer.router.table(service, encoder.rule)
+        return await encoder.encode_in_slices(service.service_id, records, table)
 
     def _basis(
         self, request: DialectRequest, options: ReadOptions, read: ReadResult, names: tuple[str, ...]
@@ -143,6 +157,7 @@ class DiscoveryRoutes:
         service_id = body.service_id
         if service_id is None or is_blank(service_id):
             raise Refusal("bad-request", NO_CONFIG)
+        wanted = _instance_filter(self._deps, request)
         read, found = await self._discovery.lookup(options, (service_id,), body.region_id, body.zone_id)
         self._deps.readers.record(request, "artemis", (service_id,))
         basis = self._basis(request, options, read, (service_id,))
@@ -151,15 +166,12 @@ class DiscoveryRoutes:
             encoder = dialect.revised_service if options.instance_revisions else dialect.service
             if service.routed:
                 encoder = encoder.with_rule(_rule(request))
-            wanted = _location_filter(self._deps, request) if is_get else None
             if wanted is None:
                 identity = ("service", encoder, service.service_id), self._services.version(service)
                 fragment = await self._services.one(encoder, service)
             else:
                 basis = None  # the filter by region also depends on the regions of the members
-                records = await self._services.visible_records(service, wanted)
-                table = await self._deps.layer.router.table(service, encoder.rule)
-                fragment = await encoder.encode_in_slices(service.service_id, records, table)
+                fragment = await self._encode_matching(encoder, service, wanted)
         elif dialect.strict:
             raise Refusal("data-not-found", f"Service not found: {canonical(service_id)}", consistency=read.level)
         else:
@@ -180,7 +192,7 @@ class DiscoveryRoutes:
         read, services, version = await self._discovery.list_services(options, regions)
         self._deps.readers.record(request, "artemis", None)
         encoder = dialect.revised_listed_service if options.instance_revisions else dialect.listed_service
-        encoder, wanted = encoder.with_rule(_rule(request)), _location_filter(self._deps, request)
+        encoder, wanted = encoder.with_rule(_rule(request)), _instance_filter(self._deps, request)
         batches = self._services.many(encoder, services, wanted)
         # Only unfiltered gzip responses are cached: joining the fragments is cheaper than decompressing a cached body.
         if wanted is not None or not request.summary.accepts_gzip:
@@ -245,15 +257,18 @@ def _regions(request: ApiRequest) -> list[str]:
     return [region for name, value in request.query if name == "from" for region in value.split(",")]
 
 
-def _location_filter(deps: Dependencies, request: ApiRequest) -> Wanted | None:
-    """Parse the filters ``region_id`` and ``zone_id`` in the query of a GET (``java-http.md`` 6.2).
+def _instance_filter(deps: Dependencies, request: ApiRequest) -> Wanted | None:
+    """Parse the filters in the query: ``tag``, and for a GET ``region_id`` and ``zone_id`` (``java-http.md`` 6.2).
 
     ``regionId`` and ``zoneId`` are not filters: Java clients send their own location with every request.
     """
-    if request.method != "GET":
+    if not request.scope["query_string"]:
         return None
+    tags = read_tags(request.query)
+    if request.method != "GET":
+        return deps.layer.discovery.instance_filter(tags=tags)
     regions, zones = (
         [item for name, value in request.query if name.lower() in names for item in value.split(",") if item]
         for names in (("region_id", "region_ids", "regionids"), ("zone_id", "zone_ids", "zoneids"))
     )
-    return deps.layer.discovery.instance_filter(regions, zones)
+    return deps.layer.discovery.instance_filter(regions, zones, tags=tags)

@@ -16,7 +16,7 @@ import orjson
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.responses import ApiResponse, Code, Refusal
 from artemis.api.protocols.common.responses import read_response
-from artemis.api.protocols.common.selection import read_rule
+from artemis.api.protocols.common.selection import read_rule, read_tags
 from artemis.api.protocols.dialects import ResponseKind
 from artemis.api.protocols.dialects.bodies import ServiceBody
 from artemis.api.protocols.dialects.parsing import DialectRequest
@@ -74,6 +74,7 @@ class SingleLookup:
         """Respond with one serving instance."""
         dialect = request.dialect = _SNAKE if body.naming == "snake" else _CAMEL
         service_id = body.service_id or ""
+        wanted = self._deps.layer.discovery.instance_filter(tags=read_tags(request.query))
         read, found = await self._deps.layer.discovery.lookup(options, (service_id,), body.region_id, body.zone_id)
         self._deps.readers.record(request, "artemis", (service_id,))
         service = found.get(service_id)
@@ -81,11 +82,16 @@ class SingleLookup:
             raise Refusal("data-not-found", f"Service not found: {canonical(body.service_id)}", consistency=read.level)
         table = await self._deps.layer.router.table(service, read_rule(request.query))
         serving = await self._serving_in(table)
+        if wanted is not None:
+            # Leave out those without a share: they might be all that match, and would then be chosen.
+            serving = [
+                each async for some in slices(serving) for each in table.without_excluded(some) if wanted(each.instance)
+            ]
         if not serving:
             text = f"No instances found for service: {canonical(body.service_id)}"
             raise Refusal("data-not-found", text, consistency=read.level)
         if table.shares:
-            picked = await _draw(serving, table)
+            picked = await _draw(serving, table, 1.0 if wanted is None else await _total_share(serving, table))
         elif body.strategy == ROUND_ROBIN:
             picked = serving[self._picks.total() % len(serving)]
             self._picks.add(None, 1)
@@ -106,13 +112,18 @@ class SingleLookup:
         return serving
 
 
-async def _draw(records: Sequence[Record], table: RoutingTable) -> Record:
-    """Choose one of the serving ``records`` at random, by their shares."""
-    left, chosen = random.random(), records[0]
+async def _total_share(records: Sequence[Record], table: RoutingTable) -> float:
+    shares = [table.share(record) async for some in slices(records) for record in some]
+    return sum(share.fraction for share in shares if share is not None)
+
+
+async def _draw(records: Sequence[Record], table: RoutingTable, total: float) -> Record:
+    """Choose one of the serving ``records`` at random, by their shares, which add up to ``total``."""
+    left, chosen = random.random() * total, records[0]
     async for some in slices(records):
         for record in some:
             if (share := table.share(record)) is not None and share.fraction:
                 left, chosen = left - share.fraction, record
                 if left < 0:
                     return chosen
-    return chosen  # the fractions added up to slightly less than 1
+    return chosen  # the fractions added up to slightly less than the total
