@@ -32,6 +32,12 @@ ReasonCode = Literal[
     "empty-group",
     # Guards of registrations and keys
     # Guards of access and of the cluster
+    "name-in-use",
+    "literal-value",
+    "drops-claim",
+    "drops-definition",
+    "inherits-tokens",
+    "member-running",
 ]
 """A cause that an error's code or HTTP status does not identify.
 

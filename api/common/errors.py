@@ -44,6 +44,11 @@ class StateConflict(ArtemisError):
     """The request is valid, but the current state does not allow it."""
 
 
+def overridable(cause: str, reason_code: ReasonCode) -> StateConflict:
+    """The refusal by a guard that a field of the request switches off. Its message names that field."""
+    return StateConflict(with_advice(cause, reason_code, "http"), reason_code=reason_code)
+
+
 class QuotaExceeded(StateConflict):
     """Keys, sessions or locks are at their limit."""
 

@@ -6,16 +6,20 @@ connection alone is not enough: a member that lags, or whose state has diverged,
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Literal, NamedTuple
 
+from artemis.api.common.errors import StateConflict
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.context import CallContext
 from artemis.api.service.discovery.consistency import LAG_MS_MAX, ReadConsistency, ReadOptions, ReadResult, is_current
+from artemis.api.service.findings import HealthFinding
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.cluster import backup
-from artemis.consensus.members import ConfigChange
+from artemis.cluster.upgrade_hold import hold_for
+from artemis.consensus.members import ConfigChange, format_address
 from artemis.consensus.status import NodeStatus
-from artemis.errors import Unavailable
+from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from artemis.model import Member
 from artemis.registry import FrozenState
 
@@ -74,10 +78,72 @@ class ClusterService:
             members = [each for each in members if (each.region_id, each.zone_id) == (region_id, zone_id)]
         return sorted(members, key=lambda member: (member.zone_id != settings.zone_id, member.node_id))
 
-    async def change_members(self, call: CallContext, change: ConfigChange) -> None:
-        """Commit a membership change, which is idempotent. Raises ``InvalidInput`` or ``Unavailable``."""
+    async def change_members(self, call: CallContext, change: ConfigChange) -> str | None:
+        """Commit a membership change, which is idempotent. Raises ``InvalidInput`` or ``Unavailable``.
+
+        Returns a warning about its consequences, if there is one.
+        """
+        warning = self._finalization_warning(change.node_id) if change.verb == "remove" else None
         left = call.deadline.remaining(self._node)
         await self._node.change_members(change, timeout_ms=left.timeout_ms, extension_ms_max=left.extension_ms_max)
+        return warning
+
+    async def replace_member(self, call: CallContext, old: str, addition: ConfigChange) -> str | None:
+        """Remove the dead member ``old``, and add another. Otherwise like ``change_members``."""
+        self._check_replacement(old, addition)
+        warning = await self.change_members(call, ConfigChange("remove", old))
+        try:
+            await self.change_members(call, addition)
+        except ArtemisError as exc:
+            # Not definite, because half of the request is applied. Repeating it does the rest.
+            text = f"{old} is removed, but {addition.node_id} is not added: {exc.message}"
+            raise Unavailable(text, definite=False) from exc
+        return warning
+
+    def _check_replacement(self, old: str, addition: ConfigChange) -> None:
+        """Raise up front the errors that Raft would report only after the irreversible removal."""
+        assert addition.address is not None
+        new, address, found = addition.node_id, format_address(addition.address), self._node.members()
+        if new in (old, *found.removed) and not self._node.status().cluster_id:
+            raise InvalidInput("id", f"{new} can be used again once the cluster has an id; until then use another id")
+        for member in found.members:
+            if member.node_id == old:
+                if member.connected:
+                    advice = (
+                        "stop it first" if new == old else f"add {new} first, and remove {old} once {new} is a voter"
+                    )
+                    raise StateConflict(f"{old} is running: {advice}", reason_code="member-running")
+            elif (member.node_id == new) != (member.address == address):  # if both match, this is a retry
+                field = "id" if member.node_id == new else "address"
+                raise InvalidInput(field, f"{member.node_id} is already a member, at {member.address}")
+
+    def _finalization_warning(self, leaving: str) -> str | None:
+        """A warning if the member ``leaving`` is all that keeps an upgrade from being finalized."""
+        status = self._node.status()
+        version = hold_for(status.stored_format)
+        if version is None or status.upgrade_holds.keys() - {leaving}:
+            return None
+        # The hold of a stopped member is unknown, but the cluster has waited for that member in any case.
+        # In a retry, the member is already gone, which counts as stopped.
+        is_running = any(each.node_id == leaving and each.connected for each in self._node.members().members)
+        if is_running and leaving not in status.upgrade_holds:
+            return None
+        return (
+            f"No other running member has upgrade_hold. Without {leaving}, the upgrade is finalized as soon as all "
+            f"members run the new version, and you can then no longer roll back to version {version}."
+        )
+
+    def successor(self, findings: Iterable[HealthFinding]) -> str:
+        """The connected voter, other than the leader, that has the fewest problems. Raises ``StateConflict``."""
+        status = self._node.status()
+        leader = status.leader_id if status.known_leader else None
+        voters = [each.node_id for each in self._node.members().members if each.votes and each.connected]
+        others = [node_id for node_id in voters if node_id != leader]
+        if not others:
+            raise StateConflict("no other member is connected")
+        # Ignore warnings. This node knows only its own, which would make it look less healthy than the others.
+        troubled = [each.member for each in findings if each.severity != "warning"]
+        return min(others, key=troubled.count)
 
     def frozen_state(self) -> FrozenState:
         """A copy of the whole state, for a backup. Call ``prepare_backup`` first."""

@@ -32,6 +32,11 @@ OVERRIDES: dict[ReasonCode, Override] = {
     "ambiguous-zone": Override("zone_id", None, "choose a zone"),
     "staged-weights": Override("force", True, "discard them"),
     "empty-group": Override("force", True, "promote it anyway"),
+    "name-in-use": Override("force", True, "replace it"),
+    "literal-value": Override("force", True, "use it literally"),
+    "drops-claim": Override("force", True, "drop the claim"),
+    "drops-definition": Override("force", True, "replace its whole definition"),
+    "inherits-tokens": Override("force", True, "accept that"),
 }
 
 

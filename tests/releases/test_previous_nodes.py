@@ -93,3 +93,9 @@ def test_the_node_enforces_the_guards_that_commands_leave_to_it(artemis, first, 
     artemis(first)
     assert "--force" in artemis(harmful, 1)
     artemis(f"{harmful} --force")
+
+
+def test_a_list_in_one_value_is_refused_although_the_node_lacks_that_guard(artemis):
+    line = "token create listed --right register --exact-service a,b"
+    artemis(line, 2)
+    artemis(f"{line} --force")

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from artemis.access.tokens import ExtendedToken
+from artemis.api.common.access.prefixes import looks_like_pattern
 from artemis.api.common.coordination.limits import check_text
+from artemis.api.common.text import shown
+from artemis.common.overrides import with_advice
 from artemis.errors import InvalidInput
 
 CA_CHARACTERS_MAX = 64 * 1024
@@ -20,7 +24,7 @@ def validate_token(token: ExtendedToken) -> None:
     may_write = token.right in ("register", "operate")
     for field in ("services", "exact_services"):
         if getattr(token, field) and not may_write:
-            advice = "unset it, and use --read-service to limit reads"
+            advice = "unset it, and use read_services to limit reads"
             raise InvalidInput(field, f"only the register and operate permissions can be limited to services; {advice}")
     if token.read_services and token.right in ("none", "admin"):
         raise InvalidInput("read_services", "requires the read, register or operate permission")
@@ -39,6 +43,29 @@ def validate_token(token: ExtendedToken) -> None:
         raise InvalidInput("claims", "require an issuer")
     if token.issuer is not None and not token.claims:
         raise InvalidInput("claims", "at least one is required, or every account at the issuer would have the token")
+
+
+def require_literals(values: Iterable[tuple[str, str]]) -> None:
+    """Raise ``InvalidInput`` for a value that looks like a list or a pattern. Each value comes after its field."""
+    for field, value in values:
+        if looks_like_pattern(value):
+            cause = f"{shown(value)} is one literal value, not a list or a pattern"
+            raise InvalidInput(field, with_advice(cause, "literal-value", "http"), reason_code="literal-value")
+
+
+def new_values(before: ExtendedToken | None, after: ExtendedToken) -> list[tuple[str, str]]:
+    """The prefixes, names and claim values that a token gains, each after its field.
+
+    Only these need ``require_literals``: somebody has already insisted on the others.
+    """
+    known = set() if before is None else set(_values(before))
+    return [each for each in _values(after) if each not in known]
+
+
+def _values(token: ExtendedToken) -> Iterator[tuple[str, str]]:
+    for field in ("services", "exact_services", "read_services", *PREFIX_FIELDS):
+        yield from ((field, value) for value in getattr(token, field))
+    yield from ((f"claims.{name}", value) for name, value in token.claims)
 
 
 def require_no_credentials(url: str) -> None:

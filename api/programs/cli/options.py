@@ -58,12 +58,14 @@ def granted_prefix(text: str, exact_option: str = "") -> str:
         raise click.BadParameter(str(exc)) from None
 
 
-def require_literal(option: str, values: Iterable[str]) -> None:
-    """Refuse values that look like a list or a pattern, because they would be taken literally."""
-    for value in filter(looks_like_pattern, values):
-        raise click.UsageError(
-            f"--{option}: {value!r} is one literal value, not a list or a pattern; use --force if you mean that"
-        )
+def force_fields(force: bool, values: Iterable[str]) -> dict[str, bool]:
+    """The request fields for the ``--force`` of a token or an export with these prefixes, names and claim values.
+
+    ``literal`` only repeats its default. But a node of 0.10.0, which lacks that guard, refuses the unknown field.
+    """
+    if not force and any(map(looks_like_pattern, values)):
+        return {"force": False, "literal": False}
+    return {"force": force}
 
 
 def single_option(*names: str, strict: bool = False, **attributes: Any) -> Callable[[F], F]:

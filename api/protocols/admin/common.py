@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Annotated
 
 import msgspec
 
@@ -17,6 +18,16 @@ from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.context import CallContext
 from artemis.api.service.discovery.consistency import ReadResult
 from artemis.api.service.sorting import Cursor
+
+AllowsLiterals = Annotated[
+    bool,
+    msgspec.Meta(description="Accept values with `,` or `*`, which are no separator or wildcard. Default: as `force`."),
+]
+
+
+def allows_literals(literal: bool | msgspec.UnsetType, force: bool) -> bool:
+    """The effective value of the field ``literal``. With it, a caller can force a write and still have this guard."""
+    return force if literal is msgspec.UNSET else literal
 
 
 async def wait_for_read(deps: Dependencies, request: DialectRequest) -> ReadResult:

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.errors import bad_request
 from artemis.api.http.options import READ_PARAMETERS, read_number, read_parameters
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.admin.common import (
@@ -25,14 +26,19 @@ from artemis.api.protocols.admin.reports import DEFAULT_LIMIT
 from artemis.api.protocols.common.bodies import parse_body, to_fields
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
+from artemis.api.service.outages.lost_services import DISMISSALS_MAX
 from artemis.api.service.reports.inventory import ROWS_MAX
 from artemis.model import canonical
 
 
 class Dismissal(Struct, frozen=True, forbid_unknown_fields=True):
-    """The services whose outage is expected."""
+    """The services whose outage is expected: either `service_ids` or `prefix`."""
 
-    service_ids: Annotated[tuple[str, ...], Meta(min_length=1, max_length=100)]
+    service_ids: Annotated[tuple[str, ...], Meta(min_length=1, max_length=DISMISSALS_MAX)] | UnsetType = UNSET
+    prefix: (
+        Annotated[str, Meta(min_length=1, max_length=1024, description="All services that begin with this.")]
+        | UnsetType
+    ) = UNSET
 
 
 async def lost_services(deps: Dependencies, request: DialectRequest) -> ApiResponse:
@@ -58,5 +64,10 @@ async def dismiss(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """Dismiss the outages of services, and respond with the ids of the ones that had an outage to dismiss."""
     body = await parse_body(request, deps.settings, Dismissal)
     call = write_context(deps, request)
-    dismissed = await deps.layer.losses.dismiss(call, body.service_ids)
+    if body.service_ids is not UNSET and body.prefix is UNSET:
+        dismissed = await deps.layer.losses.dismiss(call, body.service_ids)
+    elif body.prefix is not UNSET and body.service_ids is UNSET:
+        dismissed = await deps.layer.losses.dismiss_prefix(call, body.prefix)
+    else:
+        raise bad_request("body: must have either service_ids or prefix")
     return respond(deps.node, request, {"dismissed": dismissed}, "linearizable")

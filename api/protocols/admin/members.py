@@ -1,6 +1,6 @@
 """``POST …/api/members/change``: membership changes. ``/api/status/report`` lists the members.
 
-Every change is idempotent, so a request whose outcome is unknown can be repeated.
+Every change that names its member is idempotent, so a request whose outcome is unknown can be repeated.
 """
 
 from __future__ import annotations
@@ -17,17 +17,28 @@ from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.admin.common import write_context
 from artemis.api.protocols.admin.schemas import ClusterMember, Members
 from artemis.api.protocols.common.bodies import parse_body, to_fields
+from artemis.api.protocols.common.deployment import Deployment
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.service.discovery.catalog import CatalogReads
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.consensus.members import ChangeVerb, ConfigChange
 
+_NODE_ID = rf"^{NAME}\Z"
 
-class ChangeMember(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+
+class ChangeMember(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The requested change to one member. `add` needs an address."""
 
-    id: Annotated[str, Meta(pattern=rf"^{NAME}\Z", description="Its `node_id`.")]
+    id: (
+        Annotated[
+            str,
+            Meta(
+                pattern=_NODE_ID, description="Its `node_id`. Without one, `lead` chooses the healthiest other voter."
+            ),
+        ]
+        | UnsetType
+    ) = UNSET
     change: Annotated[
         ChangeVerb,
         Meta(
@@ -38,6 +49,18 @@ class ChangeMember(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     address: (
         Annotated[str, Meta(max_length=300, description="The member's Raft address, as host:port.")] | UnsetType
     ) = UNSET
+    replaces: (
+        Annotated[str, Meta(pattern=_NODE_ID, description="With `add`: first remove this member, which must be down.")]
+        | UnsetType
+    ) = UNSET
+    dry_run: Annotated[bool, Meta(description="With `lead` and no `id`: only name the `successor`.")] = False
+
+
+class ChangedMembers(msgspec.Struct, kw_only=True):
+    """The members after a change."""
+
+    successor: Annotated[str, Meta(description="The member that `lead` without `id` has chosen.")] | UnsetType = UNSET
+    warning: Annotated[str, Meta(description="The removal lets a held upgrade be finalized.")] | UnsetType = UNSET
 
 
 def members_of(node: ReplicatedRegistry) -> dict[str, object]:
@@ -63,21 +86,45 @@ def members_of(node: ReplicatedRegistry) -> dict[str, object]:
     return to_fields(Members(members=rows, removed=list(found.removed)))
 
 
-async def change_members(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+async def change_members(deps: Dependencies, deployment: Deployment, request: DialectRequest) -> ApiResponse:
     """Respond with the members once the change is committed."""
-    change = _change_of(await parse_body(request, deps.settings, ChangeMember))
-    request.audit_fields = lambda: {"member": change.node_id, "change": change.verb}
-    await deps.layer.cluster.change_members(write_context(deps, request), change)
-    return respond(deps.node, request, members_of(deps.node))
+    body = await parse_body(request, deps.settings, ChangeMember)
+    _check_fields(body)
+    result = ChangedMembers()
+    if body.id is UNSET:
+        node_id = result.successor = deps.layer.cluster.successor(deployment.findings(deps, services=False))
+    else:
+        node_id = body.id
+    change = ConfigChange(body.change, node_id, _address_of(body))
+    audited: dict[str, object] = {"member": node_id, "change": body.change}
+    request.audit_fields = audited.copy
+    call = write_context(deps, request)
+    if body.dry_run:
+        audited["dry_run"] = True
+    elif body.replaces is UNSET:
+        result.warning = await deps.layer.cluster.change_members(call, change) or UNSET
+    else:
+        audited["replaces"] = body.replaces
+        result.warning = await deps.layer.cluster.replace_member(call, body.replaces, change) or UNSET
+    return respond(deps.node, request, members_of(deps.node) | to_fields(result))
 
 
-def _change_of(wanted: ChangeMember) -> ConfigChange:
-    if (wanted.address is UNSET) == (wanted.change in ("add", "move")):
+def _check_fields(body: ChangeMember) -> None:
+    if body.id is UNSET and body.change != "lead":
+        raise bad_request("id: is required, except for lead")
+    if (body.address is UNSET) == (body.change in ("add", "move")):
         raise bad_request("address: is required for add and move, and not allowed otherwise")
-    if wanted.address is UNSET:
-        return ConfigChange(wanted.change, wanted.id)
+    if body.replaces is not UNSET and body.change != "add":
+        raise bad_request("replaces: is allowed only for add")
+    if body.dry_run and body.id is not UNSET:
+        raise bad_request("dry_run: is allowed only for lead without id")
+
+
+def _address_of(body: ChangeMember) -> tuple[str, int] | None:
+    if body.address is UNSET:
+        return None
     try:
-        address = Address(wanted.address)
+        address = Address(body.address)
     except ValueError as exc:
         raise bad_request(f"address: {exc}") from exc
-    return ConfigChange(wanted.change, wanted.id, (address.host, address.port))
+    return address.host, address.port

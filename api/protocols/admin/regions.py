@@ -18,7 +18,7 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import READ_PARAMETERS, read_parameters
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.admin.common import report, wait_for_read, write_context
+from artemis.api.protocols.admin.common import AllowsLiterals, allows_literals, report, wait_for_read, write_context
 from artemis.api.protocols.admin.schemas import INT64, Millis, Revision
 from artemis.api.protocols.common.bodies import parse_body, to_fields
 from artemis.api.protocols.common.deployment import Deployment
@@ -53,6 +53,7 @@ class NewExport(RegionName, frozen=True, forbid_unknown_fields=True):
     force: Annotated[
         bool, Meta(description="Replace an export to this region. Its link stops until it has the new invitation.")
     ] = False
+    literal: AllowsLiterals | UnsetType = UNSET
 
 
 class NewImport(Struct, frozen=True, forbid_unknown_fields=True):
@@ -99,6 +100,7 @@ class CreatedExport(Struct, kw_only=True):
     token: Annotated[str | None, Meta(description="The secret. No other response contains it.")] = None
     replaced: Annotated[bool, Meta(description="The secret of an earlier invitation no longer works.")] = False
     widened: Widened | None = None
+    unmatched: Annotated[list[str] | None, Meta(description="The prefixes with which no service begins now.")] = None
 
 
 class ChangedLink(Struct):
@@ -198,10 +200,12 @@ class RegionRoutes:
         services = list(dict.fromkeys(map(canonical, body.services)))
         created = CreatedExport(name=canonical(body.name), services=services, region=self._regions.own_name)
         call = write_context(self._deps, request)
+        literal = allows_literals(body.literal, body.force)
+        created.unmatched = await self._regions.unmatched(services) or None
         if body.update:
-            former = await self._regions.update_export(call, body.name, services)
+            former = await self._regions.update_export(call, body.name, services, literal=literal)
         else:
-            made = await self._regions.export(call, body.name, services, body.urls, force=body.force)
+            made = await self._regions.export(call, body.name, services, body.urls, force=body.force, literal=literal)
             former = made.former_prefixes
             created.urls, created.token, created.replaced = list(made.urls), made.secret, made.replaced
         if former is not None and (added := await self._regions.widening(former, services)):

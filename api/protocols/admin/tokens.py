@@ -14,7 +14,7 @@ from artemis.api.config.addresses import NAME
 from artemis.api.http.auth import credentials_of, denial_error
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.admin.common import write_context
+from artemis.api.protocols.admin.common import AllowsLiterals, allows_literals, write_context
 from artemis.api.protocols.admin.schemas import Millis
 from artemis.api.protocols.common.bodies import parse_body, to_fields
 from artemis.api.protocols.common.responses import respond
@@ -70,6 +70,7 @@ class _TokenLimits(TokenName, frozen=True, kw_only=True, forbid_unknown_fields=T
         Annotated[tuple[RequiredClaim, ...], Meta(max_length=CLAIMS_MAX, description="A JWT must have all.")]
         | UnsetType
     ) = UNSET
+    literal: AllowsLiterals | UnsetType = UNSET
 
 
 class NewToken(_TokenLimits, frozen=True, forbid_unknown_fields=True):
@@ -214,7 +215,12 @@ async def create(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     body = await parse_body(request, deps.settings, NewToken)
     call = write_context(deps, request)
     secret, existed = await deps.layer.tokens.create(
-        call, body.id, _fields_of(body), certificate=body.certificate, force=body.force
+        call,
+        body.id,
+        _fields_of(body),
+        certificate=body.certificate,
+        force=body.force,
+        literal=allows_literals(body.literal, body.force),
     )
     return respond(deps.node, request, to_fields(CreatedToken(body.id, secret, existed)))
 
@@ -223,7 +229,11 @@ async def update(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """Replace the fields of a token that the request has."""
     body = await parse_body(request, deps.settings, TokenUpdate)
     before, after = await deps.layer.tokens.update(
-        write_context(deps, request), body.id, _fields_of(body), force=body.force
+        write_context(deps, request),
+        body.id,
+        _fields_of(body),
+        force=body.force,
+        literal=allows_literals(body.literal, body.force),
     )
     return respond(deps.node, request, to_fields(UpdatedToken(_describe(deps, before), _describe(deps, after))))
 
@@ -277,4 +287,4 @@ def _fields_of(body: NewToken | TokenUpdate) -> TokenFields:
     given = {name: value for name, value in asdict(body).items() if value is not UNSET}
     for field in given.keys() & {"claims", "set_claims"}:
         given[field] = tuple((claim.name, claim.value) for claim in given[field])
-    return {name: value for name, value in given.items() if name not in ("id", "certificate", "force")}
+    return {name: value for name, value in given.items() if name not in ("id", "certificate", "force", "literal")}

@@ -88,7 +88,7 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         route(GET, "/checks", checks.checks, operations.LIST_CHECKS),
         route(POST, "/checks/report", checks.report, operations.REPORT_CHECK, response="heartbeat"),
         route(POST, "/checks/run", checks.run, operations.RUN_CHECKS),
-        admin_write("/members/change", partial(change_members, deps), operations.CHANGE_MEMBERS),
+        admin_write("/members/change", partial(change_members, deps, components.deployment), operations.CHANGE_MEMBERS),
         route(GET, "/snapshot", backup.get, operations.BACK_UP),
         route(GET, "/tokens", partial(tokens.list_tokens, deps), operations.LIST_TOKENS),
         admin_write("/tokens/create", partial(tokens.create, deps), operations.CREATE_TOKEN),

@@ -14,7 +14,7 @@ from artemis.api.protocols.admin import failover, hosts, issuers, regions, teams
 from artemis.api.protocols.admin import schemas as admin
 from artemis.api.protocols.admin.checks import RunChecks, TtlReport
 from artemis.api.protocols.admin.losses import Dismissal
-from artemis.api.protocols.admin.members import ChangeMember
+from artemis.api.protocols.admin.members import ChangedMembers, ChangeMember
 from artemis.api.protocols.admin.rules import PromoteGroup, RollBackRule, SetRule
 from artemis.api.protocols.admin.traffic import BringBack, PullOut, RuleChange
 from artemis.api.protocols.openapi import schemas
@@ -501,7 +501,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             "A service that returns and is lost again is reported again.",
             response(
                 "DismissedLosses",
-                dismissed=described(list[str], "The given services that had an outage to dismiss."),
+                dismissed=described(list[str], "The selected services that had an outage to dismiss."),
             ),
             {"dismissed": []},
             _WRITE,
@@ -703,9 +703,9 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
     "cluster": (
         DocumentedOperation(
             "changeMembers",
-            "Add, promote, move or remove a member, or transfer leadership to it",
-            "Responds when the change is committed. The request is idempotent.",
-            response_of(admin.Members),
+            "Add, promote, move, replace or remove a member, or transfer leadership to it",
+            "Responds when the change is committed. A request with `id` is idempotent.",
+            response_of(admin.Members, ChangedMembers),
             _MEMBERS,
             ("x-artemis-timeout-ms",),
             ChangeMember,

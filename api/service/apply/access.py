@@ -10,14 +10,14 @@ another ``url`` or ``name_claim``, loses an audience, or would inherit the token
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
 
 from msgspec.structs import replace
 
 from artemis.access import issuers
 from artemis.access.tokens import TOKENS_MAX, ExtendedToken, PutExtendedToken
 from artemis.api.common.access.jwks import jwks_text
-from artemis.api.common.access.prefixes import looks_like_pattern, typed_prefix
+from artemis.api.common.access.prefixes import typed_prefix
+from artemis.api.common.access.validation import new_values, require_literals
 from artemis.api.common.apply.definitions import TOKEN_LISTS, Issuer, Secret, Token
 from artemis.api.common.apply.messages import FieldChange
 from artemis.api.common.apply.references import HIDDEN
@@ -159,11 +159,7 @@ class AccessPlanner:
 
     def _require_harmless(self, stored: ExtendedToken | None, wanted: ExtendedToken) -> None:
         """Refuse what the commands do only with ``--force``."""
-        accepted = set() if stored is None else set(_literals(stored))
-        for field, value in _literals(wanted):
-            if looks_like_pattern(value) and (field, value) not in accepted:
-                rule = f"{shown(value)} is one literal value, not a list or a pattern; use --force if you mean that"
-                raise InvalidInput(field, rule)
+        require_literals(new_values(stored, wanted))
         if stored is None:
             return
         if stored.digest and wanted.digest and stored.digest != wanted.digest:
@@ -202,12 +198,6 @@ def _content(token: ExtendedToken) -> list[object]:
 def _proof(token: ExtendedToken) -> tuple[bytes, bool]:
     """What the clients of a token present: a certain secret, a certificate, or else a JWT."""
     return token.digest, token.is_for_certificate
-
-
-def _literals(token: ExtendedToken) -> Iterator[tuple[str, str]]:
-    for field in TOKEN_LISTS:
-        yield from ((field, value) for value in getattr(token, field))
-    yield from ((f"claims.{name}", value) for name, value in token.claims)
 
 
 def _bearer_of(issuer: issuers.Issuer | None) -> str | None:

@@ -50,6 +50,7 @@ from artemis.apply.ownership import (
     UpdateSet,
     version_of,
 )
+from artemis.common.overrides import with_advice
 from artemis.deduplication import RequestId
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from artemis.keys.model import WriteKeys
@@ -502,8 +503,10 @@ def _topic(ref: ObjectRef) -> tuple[str, str]:
 
 
 def _problem(path: str, error: ArtemisError) -> Problem:
+    # A problem has no reason code, and only the command shows it.
+    text = with_advice(error.rule if isinstance(error, InvalidInput) else error.message, error.reason_code, "command")
     if not isinstance(error, InvalidInput):
-        return Problem(path, error.message, isinstance(error, PermissionDenied))
+        return Problem(path, text, isinstance(error, PermissionDenied))
     if error.field == "instance":  # the definition as a whole
-        return Problem(path, error.rule)
-    return Problem(f"{path}.{error.field}", error.rule)
+        return Problem(path, text)
+    return Problem(f"{path}.{error.field}", text)

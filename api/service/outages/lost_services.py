@@ -18,14 +18,17 @@ from artemis.api.common.text import counted, shown
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.clock import WallClock
-from artemis.api.service.context import CallContext
+from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.findings import HealthFinding
-from artemis.api.service.outages.listing import OutageList
+from artemis.api.service.outages.listing import OutageList, OutageQuery
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.slicing import slices
 from artemis.api.service.sorting import Cursor, first_rows
 from artemis.api.service.teams.usage import owner_of
 from artemis.api.service.writes.commit import commit
-from artemis.api.service.writes.retries import idempotency_key
+from artemis.api.service.writes.retries import earlier_result, idempotency_key
+from artemis.deduplication import RequestId
+from artemis.errors import Unavailable
 from artemis.model import DEADLINE_MS_MAX, canonical
 from artemis.outages.interruptions import Interruption, InterruptionCause
 from artemis.outages.losses import DismissLosses, LossCause, ServiceLoss
@@ -35,7 +38,10 @@ from artemis.teams.model import NO_TEAM
 
 LOST_SERVICES_MAX = 50
 """The status report shows this many of the longest-lived lost services, plus as many of the most recently lost."""
+DISMISSALS_MAX = 100
+"""The most services in one command."""
 
+_OUTAGES_PER_PAGE = 1_000
 _SAFE_IN_SHELL = re.compile(r"\w[\w.:/-]{0,99}", re.ASCII)
 _DESCRIPTIONS: dict[LossCause, str] = {
     "expired": "has no instances: the last one expired",
@@ -144,7 +150,57 @@ class LossService:
         call.describe = lambda: {"services": list(command.service_ids)}
         for service_id in command.service_ids:
             self._authorizer.require_service(call.principal, service_id)
-        outcome = await commit(self._node, call, command, Reported, idempotency_key(call.request_id, command))
+        return await self._commit(call, command, idempotency_key(call.request_id, command))
+
+    async def dismiss_prefix(self, call: CallContext, prefix: str) -> list[str]:
+        """Like ``dismiss``, for all services with this prefix that have an outage, and that the caller may read."""
+        prefix = canonical(prefix)
+        call.describe = lambda: {"prefix": prefix}
+        await read_barrier(self._node, call.deadline)
+        key = idempotency_key(call.request_id, ("dismiss-prefix", prefix))
+        first_attempt = earlier_result(self._node, key)
+        wanted, dismissed = await self._with_outage(prefix, self._authorizer.read_scope(call.principal), first_attempt)
+        call.describe = lambda: {"prefix": prefix, "services": wanted}
+        for service_id in wanted:
+            self._authorizer.require_service(call.principal, service_id)
+        for start in range(0, len(wanted), DISMISSALS_MAX):
+            # Only the first command of the first attempt has the key, which would make any other a mere repetition.
+            is_first = start == 0 and first_attempt is None
+            command = DismissLosses(tuple(wanted[start : start + DISMISSALS_MAX]))
+            try:
+                dismissed += await self._commit(call, command, key if is_first else None)
+            except Unavailable as exc:
+                exc.definite = exc.definite and is_first
+                raise
+        return dismissed
+
+    async def _with_outage(
+        self, prefix: str, scope: ServiceScope | None, since_revision: int | None
+    ) -> tuple[list[str], list[str]]:
+        """The services whose outage is not dismissed, and those whose outage was dismissed from a revision on."""
+        ongoing: dict[str, None] = {}
+        dismissed: dict[str, None] = {}
+        reported: list[ServiceLoss | Interruption] = [*self.current(), *self.interruptions()]
+        async for some in slices(reported):
+            names = (each.key.service_id for each in some)
+            ongoing |= dict.fromkeys(name for name in names if name.startswith(prefix) and may_read(scope, name))
+        # Only the history knows the other ongoing outages.
+        query = OutageQuery(limit=_OUTAGES_PER_PAGE, scope=scope, has_orderly=True, is_open_only=True)
+        while True:
+            page = await self._outages.page(query)
+            for outage in page.outages:
+                if not outage.service_id.startswith(prefix):
+                    continue
+                if (dismissal := outage.notes.dismissal) is None:
+                    ongoing[outage.service_id] = None
+                elif since_revision is not None and dismissal.revision >= since_revision:
+                    dismissed[outage.service_id] = None
+            if page.older is None:
+                return list(ongoing), [name for name in dismissed if name not in ongoing]
+            query = query._replace(before=page.older)
+
+    async def _commit(self, call: CallContext, command: DismissLosses, key: RequestId | None) -> list[str]:
+        outcome = await commit(self._node, call, command, Reported, key)
         # Only the history knows the outage of a service that has no instances, and is no longer reported.
         skipped = [command.service_ids[position] for position in outcome.skipped]
         listed = await self._outages.dismissed_at(skipped, outcome.revision) if skipped else set()

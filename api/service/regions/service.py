@@ -17,7 +17,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from artemis.access.tokens import DeleteToken, PutToken, Token, put_token
-from artemis.api.common.errors import NotFound, StateConflict
+from artemis.api.common.access.validation import new_values, require_literals
+from artemis.api.common.errors import NotFound, StateConflict, overridable
 from artemis.api.common.text import shown
 from artemis.api.config.addresses import Url
 from artemis.api.config.settings import HttpSettings
@@ -109,11 +110,19 @@ class RegionService:
         return {token.id.removeprefix(EXPORT_PREFIX): token for token in tokens}
 
     async def export(
-        self, call: CallContext, name: str, prefixes: Sequence[str], urls: Sequence[str], *, force: bool = False
+        self,
+        call: CallContext,
+        name: str,
+        prefixes: Sequence[str],
+        urls: Sequence[str],
+        *,
+        force: bool = False,
+        literal: bool = False,
     ) -> Invitation:
         """Let region ``name`` read the services with these prefixes, or all. ``urls`` default to all members.
 
-        ``force``: replace an export to that region. A retry with the same request id replaces the secret.
+        ``force``: replace an export to that region. ``literal``: accept prefixes that look like lists or patterns.
+        A retry with the same request id replaces the secret.
         """
         name, services = self._other_name("name", name), _canonical_prefixes(prefixes)
         call.describe = lambda: {"exported_to": name, "services": services or None}
@@ -124,16 +133,21 @@ class RegionService:
         token = replace(token, created_by=call.actor, created_at_ms=self._clock.now_ms())
 
         def check(_former: Token | None) -> None:
+            if not literal:
+                require_literals(new_values(None, token))
             if self._export_token(name) is not None and not force:
-                raise StateConflict(
-                    f"there is an export to {name}; change its services with --update, or its secret with --rotate."
-                    f" --force replaces it, which stops the link until {name} imports the new invitation"
+                cause = (
+                    f"there is an export to {name}, and replacing it stops the link until {name} imports the new"
+                    " invitation; update its services, or rotate its secret"
                 )
+                raise overridable(cause, "name-in-use")
 
         replaced, former = await create_token(self._node, call, token, ("export", name, services), check)
         return Invitation(self.own_name, reachable, secret, None if former is None else former.services, replaced)
 
-    async def update_export(self, call: CallContext, name: str, prefixes: Sequence[str]) -> tuple[str, ...] | None:
+    async def update_export(
+        self, call: CallContext, name: str, prefixes: Sequence[str], *, literal: bool = False
+    ) -> tuple[str, ...] | None:
         """Change what region ``name`` may read, and keep its secret. Returns the former prefixes; None for a retry."""
         name, services = self._other_name("name", name), _canonical_prefixes(prefixes)
         call.describe = lambda: {"exported_to": name, "services": services or None, "update": True}
@@ -146,6 +160,8 @@ class RegionService:
             former = self._export_token(name)
             if former is None:
                 raise NotFound(f"there is no export to {name} that could be updated")
+            if not literal:
+                require_literals(("services", each) for each in services if each not in former.services)
             step = self._put(replace(former, services=services), updated_by=call.actor)
             await self._change_token(call, former, step, key)
             return former.services
@@ -174,6 +190,18 @@ class RegionService:
                     await slicer.spend()
             await slicer.spend()
         return Widening(list(added), nsmallest(ADDED_NAMES_MAX, names), len(names))
+
+    async def unmatched(self, prefixes: Sequence[str]) -> list[str]:
+        """Those of the canonical ``prefixes`` with which the id of no local service begins."""
+        left, slicer = tuple(prefixes), Slicer(LIGHT_BATCH_SIZE)
+        for service in self._node.registry.frozen_services():
+            if not left:
+                break
+            service_id = canonical(service.service_id)
+            if service_id.startswith(left) and self._node.registry.reserved.region_of(service_id) is None:
+                left = tuple(prefix for prefix in left if not service_id.startswith(prefix))
+            await slicer.spend()
+        return list(left)
 
     async def rotate(self, call: CallContext, name: str, urls: Sequence[str]) -> tuple[Invitation, tuple[str, ...]]:
         """Give an export a second secret, and change nothing else. Returns the invitation and the exported prefixes.

@@ -8,7 +8,7 @@ from typing import Annotated, NamedTuple
 from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
-from artemis.api.common.errors import NotFound, StateConflict
+from artemis.api.common.errors import NotFound, overridable
 from artemis.api.common.text import share_text, shown
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.principal import Principal
@@ -200,7 +200,5 @@ def _require_nothing_lost(former: Team, team: Team, names_share: bool) -> None:
     if former.share is not None and not names_share:
         lost.append(f"its share of {share_text(former.share)}")
     if lost:
-        raise StateConflict(
-            f"team {team.name} exists, and would lose {', '.join(lost)}; repeat what it should keep, or replace its"
-            " whole definition with --force"
-        )
+        cause = f"team {team.name} exists, and would lose {', '.join(lost)}; repeat what it should keep"
+        raise overridable(cause, "drops-definition")

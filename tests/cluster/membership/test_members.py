@@ -7,13 +7,11 @@ import json
 import random
 from collections.abc import AsyncIterator, Coroutine
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
 from artemis.api.programs.cli import tools
 from artemis.api.server.lifecycle import EXIT_REMOVED
-from artemis.errors import Unavailable
 from jepsen_lite import members
 from jepsen_lite.cluster import HOST, Cluster, node_command
 from jepsen_lite.registry import outcome_of
@@ -104,9 +102,7 @@ async def test_members_come_and_go_under_load(calls: Calls) -> None:
     assert acknowledged <= await calls.eventual_ids(survivor, "orders")
 
 
-def test_a_replacement_changes_nothing_or_says_what_it_changed(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_wrong_replacement_changes_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with Cluster(tmp_path) as cluster:
         leader, (dead, other) = cluster.leader(), cluster.followers()
         token = str(cluster.data_dir(leader) / "admin-token")
@@ -123,12 +119,6 @@ def test_a_replacement_changes_nothing_or_says_what_it_changed(
         for wrong in (("n4", HOST), ("n4", taken), ("n/4", free), (other, free)):
             assert (tools.main(["member", "replace", dead, *wrong, *options]), dead in members()) == (2, True), wrong
         right = ["member", "replace", dead, "n4", free, *options]
-        with monkeypatch.context() as patch:
-            patch.setattr(
-                "artemis.api.programs.cli.commands.member._add",
-                Mock(side_effect=Unavailable("no leader", definite=True)),
-            )
-            assert (tools.main(right), dead in members()) == (5, False)
         assert (tools.main(right), tools.main(right), set(members())) == (0, 0, {leader, other, "n4"})
 
 

@@ -58,7 +58,7 @@ def refusal(site, **fields):
         (DISCOVERY, b"<html>", "is not JSON"),
         (DISCOVERY, [], "has no valid issuer"),
         (DISCOVERY, {"issuer": "urn:other", "jwks_uri": "x"}, "names the issuer urn:other"),
-        ("/keys", 401, "--bearer-file"),
+        ("/keys", 401, "a valid bearer token"),
         ("/keys", {"keys": []}, "has no usable signing key"),
         ("/keys", ["x" * 300_000], "has more than"),
     ],

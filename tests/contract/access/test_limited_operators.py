@@ -74,7 +74,9 @@ class SharedNode(Node):
     def __init__(self, monkeypatch):
         super().__init__(monkeypatch)
         self._secrets = {
-            name: self._request(post("tokens/create", {"id": name, "right": "operate", **fields})).json()["token"]
+            name: self._request(
+                post("tokens/create", {"id": name, "right": "operate", "literal": True, **fields})
+            ).json()["token"]
             for name, fields in TOKENS.items()
         }
         self._state, self._log = b"".join(snapshot.encode(self.member.registry.freeze())), list(self.cluster.log)

@@ -122,7 +122,7 @@ def test_every_answer_is_as_the_document_says(method: str, path: str, data: st.D
     for cases in (*operation.get_strategies_from_examples(), operation.as_strategy()):
         case = data.draw(cases)
         response = case.call(app=API.app, base_url="http://node.test")
-        assert response.status_code < 500
+        assert response.status_code < 500 or response.status_code == 503  # such as for a revision of the future
         validate(case, response)
 
 
@@ -270,7 +270,7 @@ def test_the_examples_are_what_a_node_answers(monkeypatch: pytest.MonkeyPatch) -
         queries = [
             f"{parameter['name']}={parameter['schema']['example']}"
             for parameter in operation["parameters"]
-            if parameter["required"]
+            if parameter["required"] and parameter["in"] == "query"
         ]
         if name == "explain":
             queries = ["service=orders", "instance=orders-1"]

@@ -116,7 +116,7 @@ def test_an_instance_that_the_node_refuses_to_unregister_is_not_reported_as_gone
     console = Console(zone_id="a", any_zone=False)
     Api(console.cluster["n2"]).post("/api/registry/register", {"instances": [member("v1", "vault", zone_id="b")]})
     response = console.post("unregister", {**V1, "sure": "vault"})
-    assert (response.status_code, "Nothing was changed: " in response.text) == (400, True)
+    assert (response.status_code, "zoneId is not the same" in response.text) == (403, True)
 
 
 def test_the_overview_counts_instances_rather_than_events():

@@ -81,7 +81,7 @@ def test_a_token_for_registrations_unregisters_its_own_instance():
         assert ("without an available instance" in preview.text) == is_last
         assert "Unregistered." in console.confirm("unregister", preview, sure="orders").text
     other = console.get("unregister", service="cart", instance="a", region="lab")
-    assert "may not register" in console.confirm("unregister", other, status=400).text
+    assert "may not register" in console.confirm("unregister", other, status=403).text
 
 
 @pytest.mark.anyio

@@ -10,6 +10,7 @@ from tests.support.http import ADMIN, snake_instance
 KEY = {"region_id": "lab", "service_id": "orders", "instance_id": "a"}
 DISMISSALS = [
     ("POST", "/api/lost-services/dismiss", {"service_ids": ["ORDERS"]}, 200),
+    ("POST", "/api/lost-services/dismiss", {"prefix": "ORD"}, 200),
     ("POST", "/api/registry/unregister", {"instance_keys": [KEY]}, 200),
     ("DELETE", "/eureka/apps/ORDERS/a", None, 404),
     ("PUT", "/v1/agent/service/deregister/a@10.0.0.1", None, 404),

@@ -10,6 +10,7 @@ from artemis.api.console import outages as console_outages
 from artemis.api.console.events import iso_time
 from artemis.api.console.viewer import COOKIE
 from artemis.api.service.history import search
+from artemis.api.service.outages import lost_services
 from tests.support.console import HOSTILE, Console, Elements, assert_command_exists
 from tests.support.http import ADMIN, NOW_MS, Api, pull_out
 from tests.support.linked_node import at, three_regions
@@ -167,6 +168,27 @@ def test_the_row_of_a_retired_service_dismisses_it(console, steps, age_ms):
     assert headline(console) == HEALTHY
     assert (services(console.api, ongoing="true"), services(console.api, undismissed="true")) == (["orders"], [])
     assert "Nothing changed." in console.confirm("dismiss", form).text
+
+
+def test_a_dismissal_by_prefix_covers_every_page_and_its_retry_names_the_same_services(console, monkeypatch):
+    monkeypatch.setattr(lost_services, "DISMISSALS_MAX", 2)
+    monkeypatch.setattr(lost_services, "_OUTAGES_PER_PAGE", 2)
+    jobs = [f"job-{number}" for number in range(5)]
+    for service_id in ("job-old", *jobs, "my-job-1"):
+        console.register(service_id)
+        unregister(console, service_id)
+    console.register("job-served")
+
+    def dismiss(body, **headers):
+        return console.api.post("/api/lost-services/dismiss", body, **ADMIN, **headers)
+
+    assert dismiss({"service_ids": ["job-old"]}).json()["dismissed"] == ["job-old"]
+    for _ in range(2):
+        assert sorted(dismiss({"prefix": "Job-"}, x_artemis_request_id="once").json()["dismissed"]) == jobs
+    assert dismiss({"prefix": "job-"}).json()["dismissed"] == []
+    assert services(console.api, orderly="true", undismissed="true") == ["my-job-1"]
+    for body in {}, {"prefix": ""}, {"prefix": "my-", "service_ids": ["a"]}:
+        assert dismiss(body).status_code == 400
 
 
 def test_a_dismissal_names_only_the_services_that_had_an_outage(console):

@@ -55,7 +55,7 @@ def set_policy(service: str, targets: tuple[str, ...], min_up: int | None, alway
         raise click.BadParameter("must name a region; to delete the policy, use unset", param_hint="--to")
     if always and min_up is not None:
         raise click.UsageError("--always cannot be combined with --min-up")
-    limit = {"always": True} if always else {"min_up": min_up or 1}
+    limit = {"always": always} if min_up is None else {"min_up": min_up}
     _change("set", {"service_id": service, "regions": regions, **limit}, params)
 
 

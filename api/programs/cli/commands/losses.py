@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
-
 import click
 
 from artemis.api.common.times import duration
-from artemis.api.programs.cli.api_client import need_leader, read, write
+from artemis.api.programs.cli.api_client import read, write
 from artemis.api.programs.cli.options import CliCommand, single_option
 from artemis.api.programs.cli.output import CommandError, printable, show, table, time_of, warn
 from artemis.model import canonical
@@ -58,11 +55,9 @@ def dismiss(services: tuple[str, ...], prefix: str | None) -> None:
     if bool(services) == bool(prefix):
         raise click.UsageError("give either SERVICE or --prefix")
     wanted = list(map(canonical, services))
-    if prefix:
-        need_leader()
-        names = dict.fromkeys(row["service_id"] for row in _dismissible(prefix))
-        wanted = [name for name in names if name.startswith(canonical(prefix))]
     dismissed: list[str] = []
+    if prefix:
+        dismissed += write("lost-services/dismiss", {"prefix": prefix}).content["dismissed"]
     for start in range(0, len(wanted), BATCH_SIZE):
         reply = write("lost-services/dismiss", {"service_ids": wanted[start : start + BATCH_SIZE]})
         dismissed += reply.content["dismissed"]
@@ -71,13 +66,3 @@ def dismiss(services: tuple[str, ...], prefix: str | None) -> None:
     show({"dismissed": dismissed}, [printable(f"dismissed the outage of {name}") for name in dismissed])
     for name in sorted(set(wanted) - set(dismissed)):
         warn(f"{name!r} has no outage to dismiss.")
-
-
-def _dismissible(text: str) -> Iterator[dict[str, Any]]:
-    """The rows of lost and interrupted services with ``text`` in their id, and of all other ongoing outages."""
-    yield from read("lost-services", text=text, limit=1000)["services"]
-    yield from read("lost-services", text=text, interrupted="true", limit=1000)["services"]
-    page: dict[str, Any] = {"older": None}
-    while "older" in page:
-        page = read("outages", ongoing="true", orderly="true", before=page["older"], limit=1000)
-        yield from (row for row in page["outages"] if "dismissed" not in row)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from artemis.api.config.addresses import NAME, NAME_RULE, Address
-from artemis.api.programs.cli.api_client import read, write
+from artemis.api.programs.cli.api_client import connect, read, write
 from artemis.api.programs.cli.commands.snapshots import report_restore, restore_data_dir
 from artemis.api.programs.cli.extras import require_extra
 from artemis.api.programs.cli.options import CliGroup
@@ -119,6 +119,10 @@ def _open(directory: Path | None, client_port: int | None = None) -> ClusterDire
 def _change(change: str, node_id: str, files: ClusterDirectory | None = None, **fields: str) -> Mapping[str, Any]:
     """Change a member in the cluster and then in its directory, and return the response."""
     found = write("members/change", {"id": node_id, "change": change, **fields}).content
+    if "replaces" in fields:
+        hint(f"{fields['replaces']} is removed.")
+    if "warning" in found:
+        warn(found["warning"])
     try:
         if files is not None:
             files.save(found["members"], found["removed"])
@@ -128,12 +132,14 @@ def _change(change: str, node_id: str, files: ClusterDirectory | None = None, **
     return found
 
 
-def _add(node_id: str, address: str, files: ClusterDirectory | None, *, read_replica: bool = False) -> None:
+def _add(
+    node_id: str, address: str, files: ClusterDirectory | None, *, read_replica: bool = False, **fields: str
+) -> None:
     report = _optional_report()
     hold = report.get("rollback_version") if report.get("upgrade_hold_members") else None
     if files is not None and hold:  # it may be set only on the members' machines
         files.hold(hold)
-    found = _change("add", node_id, files, address=address)
+    found = _change("add", node_id, files, address=address, **fields)
     warnings = _optional_report().get("bootstrap_warnings", [])
     if files is not None:
         path = str(files.path / node_id)
@@ -162,20 +168,6 @@ def _optional_report() -> Mapping[str, Any]:
         return {}
 
 
-def _warn_of_finalization(report: Mapping[str, Any], removed: str) -> None:
-    """Warn if a removed member was all that kept an upgrade from being finalized. ``report`` is from before."""
-    version, holders = report.get("rollback_version"), set(report.get("upgrade_hold_members", ()))
-    if version is None or holders - {removed}:
-        return
-    # The hold of a stopped member is unknown, but the cluster has waited for that member in any case.
-    is_stopped = any(each["node_id"] == removed and not each["connected"] for each in report["members"])
-    if removed in holders or is_stopped:
-        warn(
-            f"No other running member has upgrade_hold. Without {removed}, the upgrade is finalized as soon as all "
-            f"members run the new version, and you can then no longer roll back to version {version}."
-        )
-
-
 @member.command()
 @click.argument("node_id", metavar="ID")
 @_DIRECTORY
@@ -199,11 +191,9 @@ def remove(node_id: str, directory: Path | None) -> None:
 
     Example: artemis member remove n2 --directory cluster
     """
-    report = _optional_report()
     if files := _open(directory):
         files.remove(node_id)
     show(_change("remove", node_id, files), [f"{node_id} is removed"])
-    _warn_of_finalization(report, node_id)
 
 
 @member.command()
@@ -220,45 +210,11 @@ def replace(old: str, new: str, address: str, directory: Path | None, client_por
     Example: artemis member replace n2 n5 10.0.0.5:9443 --directory cluster
     """
     raft = _check_member("NEW_ID", new, address)
-    report = _check_replacement(old, new, raft)
     if files := _open(directory, client_port):
         files.remove(old)
         is_replica = files.is_read_replica(old) or files.is_read_replica(new)  # the latter in a repetition
         files.add(new, raft, client_port, read_replica=is_replica)
-    _change("remove", old)
-    hint(f"{old} is removed.")
-    _warn_of_finalization(report, old)
-    try:
-        _add(new, address, files)
-    except ArtemisError as exc:
-        raise CommandError(
-            f"{old} is removed, but {new} is not added: {exc}; repeat the command", EXIT_UNKNOWN
-        ) from exc
-
-
-def _check_replacement(old: str, new: str, wanted: Address) -> Mapping[str, Any]:
-    """Detect up front the errors that the cluster would report only after the irreversible removal.
-
-    Returns the status report.
-    """
-    found = read("status/report")
-    if new in (old, *found["removed"]) and not found.get("cluster_id"):
-        rule = "can be used again once the cluster has an id; until then use another id"
-        raise InvalidInput("NEW_ID", f"{new} {rule}")
-    for each in found["members"]:
-        name, current_address = each["node_id"], each.get("address")
-        if name == old:
-            if each["connected"]:
-                raise CommandError(
-                    f"{old} is running: add {new} first, and remove {old} once {new} is a voter"
-                    if new != old
-                    else f"{old} is running: stop it first"
-                )
-        elif (name == new) != (current_address == wanted):  # if both match, this is a retry
-            raise InvalidInput(
-                "NEW_ID" if name == new else "address", f"{name} is already a member, at {current_address}"
-            )
-    return found
+    _add(new, address, files, replaces=old)
 
 
 @member.command()
@@ -333,18 +289,8 @@ def transfer_leadership(node_id: str) -> None:
     Example: artemis leader move n3
     """
     if not node_id:
-        node_id = healthiest_follower(read("status/report"))
+        # Let the node choose first. A retry of a transfer that names no member could move leadership back.
+        with connect() as client:
+            chosen = client.request("/api/members/change", body={"change": "lead", "dry_run": True}, changes=False)
+        node_id = chosen.content["successor"]
     show(_change("lead", node_id), [f"{node_id} leads"])
-
-
-def healthiest_follower(report: Mapping[str, Any]) -> str:
-    """Return the connected voter, other than the leader, that has the fewest problems. Raises ``CommandError``."""
-    others: list[str] = [
-        each["node_id"] for each in report["members"] if each["votes"] and each["connected"] and not each["leads"]
-    ]
-    if not others:
-        raise CommandError("no other member is connected")
-    # Ignore warnings. The report has only those of the responding member, which would make it look less healthy than
-    # the others.
-    troubled = [each.get("member") for each in report.get("findings", ()) if each["severity"] != "warning"]
-    return min(others, key=troubled.count)

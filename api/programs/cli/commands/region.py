@@ -15,7 +15,7 @@ from artemis.api.common.times import duration
 from artemis.api.programs.cli.api_client import REQUEST_ID, read, servers, write
 from artemis.api.programs.cli.commands.status import fetch_reports
 from artemis.api.programs.cli.invitation import VERSION, Invitation, certificates_in, read_invitation
-from artemis.api.programs.cli.options import CliGroup, granted_prefix, options, require_literal
+from artemis.api.programs.cli.options import CliGroup, force_fields, granted_prefix, options
 from artemis.api.programs.cli.output import (
     EXIT_USAGE,
     CommandError,
@@ -28,7 +28,6 @@ from artemis.api.programs.cli.output import (
     warn,
 )
 from artemis.api.programs.repeatable_options import repeatable_option
-from artemis.model import canonical
 
 ADDED_NAMES_SHOWN = 20
 
@@ -94,14 +93,11 @@ def export(
         raise click.UsageError("give either --service or --all, or --rotate to change only the secret")
     if update and urls:
         raise click.UsageError("--url cannot be combined with --update, which prints no invitation")
-    if not force:
-        require_literal("service", services)
     # Read the CA before the write, which replaces the link's secret. A later failure would lose the new secret.
     ca = _own_ca()
     body = {"name": name, "services": services, "all": everything, "urls": urls, "update": update, "rotate": rotate}
-    unmatched = [prefix for prefix in services if not _has_service(prefix)]
-    result = write("regions/export", {**body, "force": force}, request_id).content
-    for prefix in unmatched:
+    result = write("regions/export", body | force_fields(force, services), request_id).content
+    for prefix in result.get("unmatched", ()):
         warn(f"No service begins with {prefix!r} now.")
     if widened := result.get("widened"):
         warn(_widening(result, widened))
@@ -252,11 +248,6 @@ def _lines(found: Mapping[str, Any]) -> Iterator[str]:
     for each in exports:
         if each.get("rotating"):
             yield f"{each['name']} has not used the new secret yet, so the old one still works."
-
-
-def _has_service(prefix: str) -> bool:
-    found = read("services", text=prefix, limit=1000)["services"]
-    return any(canonical(each["service_id"]).startswith(canonical(prefix)) for each in found)
 
 
 def _patterns(export: Mapping[str, Any]) -> list[str]:

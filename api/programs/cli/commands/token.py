@@ -13,8 +13,8 @@ from artemis.api.programs.cli.options import (
     CliCommand,
     CliGroup,
     combine,
+    force_fields,
     granted_prefix,
-    require_literal,
     seconds_or_zero,
 )
 from artemis.api.programs.cli.output import (
@@ -154,9 +154,7 @@ def create(name: str, certificate: bool, force: bool, request_id: str | None, **
     fields = _given(options)
     if fields.keys().isdisjoint(("right", "read_keys", "write_keys", "locks")):
         raise CommandError("Missing option '--right'. Choose from: " + ", ".join(PERMISSIONS), EXIT_USAGE)
-    if not force:
-        _require_literals(fields)
-    body = {"id": name, "right": "none", "certificate": certificate, "force": force, **fields}
+    body = {"id": name, "right": "none", "certificate": certificate, **force_fields(force, _values(fields)), **fields}
     with notice_of("tokens", name) as notice:
         created = write("tokens/create", body, request_id).content
     if certificate:
@@ -205,9 +203,7 @@ def update(name: str, unset: tuple[str, ...], force: bool, **options: Any) -> No
         fields[field] = None if option == "days" else ()
     if not fields:
         raise CommandError("name at least one option to change; see artemis token update --help", EXIT_USAGE)
-    if not force:
-        _require_literals(fields)
-    result = write("tokens/update", {"id": name, "force": force, **fields}).content
+    result = write("tokens/update", {"id": name, **force_fields(force, _values(fields)), **fields}).content
     before, after = result["before"], result["after"]
     show(result, _token_table([after]))
     for option, field in LISTS.items():
@@ -303,11 +299,11 @@ def _given(options: Row) -> dict[str, Any]:
     return {field: value for field, value in options.items() if value not in (None, ())}
 
 
-def _require_literals(fields: Row) -> None:
-    for option, field in LISTS.items():
-        require_literal(option, fields.get(field, ()))
-    for option, field in ("claim", "claims"), ("set-claim", "set_claims"):
-        require_literal(option, [claim["value"] for claim in fields.get(field, ())])
+def _values(fields: Row) -> Iterator[str]:
+    for field in LISTS.values():
+        yield from fields.get(field, ())
+    for field in ("claims", "set_claims"):
+        yield from (claim["value"] for claim in fields.get(field, ()))
 
 
 def _token_table(tokens: Sequence[Row], *, creators: bool = False) -> Iterator[str]:

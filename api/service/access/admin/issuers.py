@@ -10,7 +10,7 @@ from artemis.access.issuers import DeleteIssuer, Issuer, KeySource, PutIssuer
 from artemis.access.tokens import ExtendedToken
 from artemis.api.common.access.jwks import parse_jwks
 from artemis.api.common.access.validation import require_no_credentials
-from artemis.api.common.errors import StateConflict
+from artemis.api.common.errors import overridable
 from artemis.api.common.text import counted, shown
 from artemis.api.service.access.admin.provider import FetchError, fetch_keys, tls_context
 from artemis.api.service.access.admin.refresh import FETCH_TIMEOUT_S
@@ -78,9 +78,10 @@ class IssuerService:
         former = self._node.registry.issuers.by_name.get(issuer.name)
         if former is None:
             if tokens := self.tokens_of(issuer.name):
-                raise StateConflict(
+                raise overridable(
                     f"the JWTs of this provider would match {counted(len(tokens), 'token')} of a removed issuer"
-                    f" {issuer.name}, such as {tokens[0]}; delete those first, or accept that with --force"
+                    f" {issuer.name}, such as {tokens[0]}; delete those first",
+                    "inherits-tokens",
                 )
             return
         lost = [f"the audience {shown(each)}" for each in former.audiences if each not in issuer.audiences]
@@ -89,9 +90,10 @@ class IssuerService:
         if former.name_claim != issuer.name_claim:
             lost.append(f"the name claim {shown(former.name_claim)}")
         if lost:
-            raise StateConflict(
-                f"issuer {issuer.name} exists, and would lose {', '.join(lost)}; repeat its options, choose another"
-                " name, or replace it with --force"
+            raise overridable(
+                f"issuer {issuer.name} exists, and would lose {', '.join(lost)}; repeat its options, or choose another"
+                " name",
+                "drops-definition",
             )
 
     async def with_fetched_keys(self, call: CallContext, issuer: Issuer, source: KeySource) -> Issuer:

@@ -116,7 +116,7 @@ async def _get_json(client: httpx.AsyncClient, url: str, *, allows_plain: bool) 
     try:
         async with client.stream("GET", url) as response:
             if response.status_code in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
-                raise ValueError(f"responded with HTTP {response.status_code}; it needs a valid --bearer-file")
+                raise ValueError(f"responded with HTTP {response.status_code}; it needs a valid bearer token")
             if response.status_code != HTTPStatus.OK:
                 raise ValueError(f"responded with HTTP {response.status_code}")
             async for chunk in response.aiter_raw():
@@ -125,7 +125,7 @@ async def _get_json(client: httpx.AsyncClient, url: str, *, allows_plain: bool) 
                     raise ValueError(f"has more than {DOCUMENT_BYTES_MAX} bytes")
     except (httpx.HTTPError, httpx.InvalidURL, OSError) as exc:
         cause = str(exc)[:200] or type(exc).__name__
-        advice = "; for a private CA, use --ca-file" if "CERTIFICATE_VERIFY_FAILED" in cause else ""
+        advice = "; if its CA is private, give that CA's certificate" if "CERTIFICATE_VERIFY_FAILED" in cause else ""
         raise ValueError(f"cannot be reached: {cause}{advice}") from None
     try:
         return orjson.loads(body.removeprefix(BOM_UTF8))
@@ -143,5 +143,7 @@ def _parse_discovery(document: object, url: str) -> tuple[str, str]:
         found.append(value)
     issuer, jwks_url = found
     if issuer.rstrip("/") != url.rstrip("/"):
-        raise ValueError(f"names the issuer {issuer}; use that as --url, with --jwks-url if members cannot reach it")
+        raise ValueError(
+            f"names the issuer {issuer}; use that as the URL, and add a JWKS URL if members cannot reach it"
+        )
     return issuer, jwks_url

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from artemis.api.common.errors import NotFound, StateConflict
+from artemis.api.common.errors import NotFound, StateConflict, overridable
 from artemis.api.common.text import shown
 
 Claims = Sequence[tuple[str, str]]
@@ -13,10 +13,11 @@ Claims = Sequence[tuple[str, str]]
 
 def name_in_use(token_id: str) -> StateConflict:
     """The error for creating a token whose name is taken."""
-    return StateConflict(
-        f"token {token_id} exists; change it with artemis token update, or get a new secret with artemis token rotate."
-        " --force replaces it, which locks out its clients"
+    cause = (
+        f"token {token_id} exists, and replacing it locks out its clients; change it with artemis token update, or get"
+        " a new secret with artemis token rotate"
     )
+    return overridable(cause, "name-in-use")
 
 
 def with_claims_set(claims: Claims, changes: Claims) -> tuple[tuple[str, str], ...]:
@@ -29,10 +30,11 @@ def require_claims_kept(token_id: str, before: Claims, after: Claims) -> None:
     """Raise ``StateConflict`` if a token would require fewer values of some claim. A changed value is not a loss."""
     fewer = Counter(name for name, _ in set(before)) - Counter(name for name, _ in set(after))
     if dropped := [shown(f"{name}={value}") for name, value in before if name in fewer and (name, value) not in after]:
-        raise StateConflict(
+        cause = (
             f"token {token_id} would no longer require the claim {', '.join(dropped)}, so more JWTs would match it;"
-            " repeat the claims to keep, change one with --set-claim, or drop it with --force"
+            " repeat the claims to keep, or set only the one that changes"
         )
+        raise overridable(cause, "drops-claim")
 
 
 def require_no_other_case(kind: str, missing: str, names: Iterable[str]) -> None:

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from artemis.access.tokens import DeleteToken, ExtendedToken, FormerSecret, PutExtendedToken, Token, TokenEquals
-from artemis.api.common.access.validation import PREFIX_FIELDS, validate_token
+from artemis.api.common.access.validation import PREFIX_FIELDS, new_values, require_literals, validate_token
 from artemis.api.common.errors import NotFound, StateConflict
 from artemis.api.service.access.admin.refusals import (
     name_in_use,
@@ -88,12 +88,19 @@ class TokenService:
         return sorted(found)
 
     async def create(
-        self, call: CallContext, token_id: str, fields: TokenFields, *, certificate: bool = False, force: bool = False
+        self,
+        call: CallContext,
+        token_id: str,
+        fields: TokenFields,
+        *,
+        certificate: bool = False,
+        force: bool = False,
+        literal: bool = False,
     ) -> IssuedToken:
         """Create a token. A retry with the same request id replaces its secret.
 
         ``certificate``: the token gets no secret, and applies to clients whose certificate has the token's name.
-        ``force``: replace a token that has this name.
+        ``force``: replace a token that has this name. ``literal``: accept values that look like lists or patterns.
         """
         token = self._with_fields(ExtendedToken(token_id, b"", "none"), fields)
         if certificate and token.issuer is not None:
@@ -105,6 +112,8 @@ class TokenService:
         call.describe = lambda: {"created": token_id, **{name: each or None for name, each in _granted(token).items()}}
 
         def check(former: Token | None) -> None:
+            if not literal:
+                require_literals(new_values(None, token))
             if former is not None and not force:
                 raise name_in_use(token_id)
             self._require_issuer(token)
@@ -115,9 +124,12 @@ class TokenService:
         return IssuedToken(secret, (await create_token(self._node, call, token, request, check)).existed)
 
     async def update(
-        self, call: CallContext, token_id: str, fields: TokenFields, *, force: bool = False
+        self, call: CallContext, token_id: str, fields: TokenFields, *, force: bool = False, literal: bool = False
     ) -> ChangedToken:
-        """Replace the given fields of a token. Its other fields and its secret stay. ``force``: it may lose claims."""
+        """Replace the given fields of a token. Its other fields and its secret stay.
+
+        ``force``: it may lose claims. ``literal``: as in ``create``.
+        """
         call.describe = lambda: {"updated": token_id, "changed": dict(fields)}
         if not fields:
             raise InvalidInput("body", "must name a field to change")
@@ -128,6 +140,8 @@ class TokenService:
             if token.issuer is None and (fields.get("issuer") or fields.get("claims") or fields.get("set_claims")):
                 raise StateConflict(f"token {token_id} is not for JWTs; create another token with an issuer")
             changed = self._with_fields(token, fields)
+            if not literal:
+                require_literals(new_values(token, changed))
             if not force:
                 require_claims_kept(token_id, token.claims, changed.claims)
             if "issuer" in fields:

@@ -71,6 +71,8 @@ class Members:
         return {"members": rows, "removed": list(self.config.removed), **self.report}
 
     def write(self, _path, body):
+        if "replaces" in body:
+            self.config = apply_change(self.config, ConfigChange("remove", body["replaces"]), lambda _: None)
         address = Address(body["address"]) if "address" in body else None
         change = ConfigChange(body["change"], body["id"], address and (address.host, address.port))
         self.config = apply_change(self.config, change, lambda _: None)

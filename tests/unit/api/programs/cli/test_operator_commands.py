@@ -15,7 +15,6 @@ import pytest
 from artemis.api.programs.cli import api_client, changes, tools
 from artemis.api.programs.cli.commands import register
 from artemis.api.programs.cli.commands.history import past_time
-from artemis.api.programs.cli.commands.member import healthiest_follower
 from artemis.client import Instance, Machine, Zone
 from artemis.client.testing import registry
 
@@ -404,15 +403,6 @@ def test_traffic_adds_up_the_shares_of_a_canary_in_several_zones(artemis, client
     assert artemis("traffic shop").err == "canary of shop, across zones: stable 90%, next 10%\n"
     assert "(stable 90%, next 10%)" in artemis("history shop").out
     assert "next is also pulled out" in artemis("canary rollback shop next --reason x").err
-
-
-@pytest.mark.parametrize(("slow", "successor"), [("n2", "n3"), ("n3", "n2"), ("n1", "n2")])
-def test_leader_move_avoids_a_member_with_a_finding(slow, successor):
-    members = [
-        {"node_id": name, "votes": True, "connected": True, "leads": name == "n1"} for name in ("n1", "n2", "n3")
-    ]
-    findings = [{"code": "disk-slow", "severity": "error", "member": slow}]
-    assert healthiest_follower({"members": members, "findings": findings}) == successor
 
 
 @pytest.mark.slow
