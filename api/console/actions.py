@@ -94,7 +94,7 @@ async def _preview_traffic(api: ApiClient, action: str, query: Form, name: str) 
     try:
         if action == "bring-back" and not request["by"] and not request["all"]:
             # The effect depends on the author. If the target has just one, show it for that name, and say so.
-            existing = (await api.dry_run(action, {**request, "all": True})).get("existing", [])
+            existing = await _existing_pull_outs(api, request)
             authors = {each.get("by") or "" for each in existing if "other_target" not in each}
             if len(authors) > 1 or "" in authors:
                 return {"needs_author": True, "existing": existing, "previewed": "refused"}
@@ -103,8 +103,10 @@ async def _preview_traffic(api: ApiClient, action: str, query: Form, name: str) 
     except ConsoleError as error:
         if error.reason_code is None:
             raise
+        if error.reason_code == "other-author":
+            return {**refusal_of(error), "needs_author": True, "existing": await _existing_pull_outs(api, request)}
         regions = await _regions_to_choose(api, query) if error.reason_code == "ambiguous-region" else []
-        return {**refusal_of(error), "regions": regions, "needs_author": error.reason_code == "other-author"}
+        return {**refusal_of(error), "regions": regions}
 
     # Leave the counts out of a whole zone's fingerprint: they change constantly, so the preview would always be
     # outdated when the operator confirms.
@@ -120,6 +122,11 @@ async def _preview_traffic(api: ApiClient, action: str, query: Form, name: str) 
         "type_to_confirm": name if effect["needs_confirmation"] else None,
         "previewed": fingerprint(counts, effect["needs_confirmation"], lost),
     }
+
+
+async def _existing_pull_outs(api: ApiClient, request: Row) -> list[Row]:
+    """Return the pull-outs that concern a bring-back, also if its author has none."""
+    return list((await api.dry_run("bring-back", {**request, "all": True})).get("existing", ()))
 
 
 def _traffic_request(action: str, form: Form) -> Row:

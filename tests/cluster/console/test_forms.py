@@ -377,12 +377,14 @@ def test_previews_show_who_has_pulled_out_and_why(site: Site, ann: Page, bob: Pa
         ann.goto(f"{site.ui}/{page}")
         expect(ann.get_by_role("row", name=LONG_REASON)).to_contain_text("bob")
 
-    # A bring-back does not end a pull-out that came after its preview.
+    # Ending the pull-outs of others does not end one that came after its preview.
+    ann.get_by_role("link", name="Preview it anyway").click()
+    expect(ann.locator("main")).to_contain_text("This ends the pull-out by 'bob'")
     site.call(
         "pull-out", instance={"service_id": "drained", "instance_id": "a", "region_id": "eu"}, by="c", reason="new"
     )
     ann.get_by_label("Reason").fill("repaired")
-    ann.get_by_label("Your name").fill("ann")
+    expect(ann.get_by_label("Your name")).to_have_value("ann")
     press(ann, "Bring back")
     expect(ann.locator("main")).to_contain_text("the preview was out of date")
     expect(ann.get_by_role("cell", name="new", exact=True)).to_be_visible()

@@ -56,7 +56,7 @@ OF_ONE_SERVICE = [
         for dry_run in (False, True)
         for target in (
             {"instance": {"service_id": "ORDERS", "instance_id": "a"}},
-            {"instance": {"service_id": "orders@eu", "instance_id": "a"}},
+            {"instance": {"service_id": "orders@eu", "instance_id": "a"}, "strict": False},
             {"zone": {"service_id": "orders", "zone_id": "zone1"}},
         )
     ),
