@@ -31,6 +31,13 @@ ReasonCode = Literal[
     "staged-weights",
     "empty-group",
     # Guards of registrations and keys
+    "empty-prefix",
+    "irreversible",
+    "nothing-retained",
+    "permanent-instance",
+    "other-address",
+    "not-registered",
+    "other-region",
     # Guards of access and of the cluster
     "name-in-use",
     "literal-value",

@@ -175,3 +175,9 @@ AFFECTED_LOCKS: Final = 13
 digests contain that queue (``coordination.locks``)."""
 
 # Format 14, written by version 0.11.0.
+
+GUARDED_KEYS: Final = 14
+"""A transaction may refuse to delete a prefix beyond undo (``WriteUndoableKeys``)."""
+GUARDED_REGISTRATIONS: Final = 14
+"""A transaction may require that an instance is not permanent, or not at another address (``IsNotPermanent``,
+``HasNoOtherAddress``)."""

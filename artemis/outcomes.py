@@ -212,6 +212,7 @@ _PlainReason = Literal[
     "ownership-quota",
     "team-quota",
     "declared-host",
+    "irreversible",
 ]
 RefusalReason = _PlainReason | FullShare | Overlap
 
@@ -229,6 +230,7 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unk
     ``ownership-quota``: the sets of ``artemis apply`` would own too many objects.
     ``team-quota``: there would be too many teams, or they would have too many names.
     ``declared-host``: a Consul node that is declared to be a host would get another address.
+    ``irreversible``: a prefix would be deleted by a write that is too large to undo.
     ``unmet`` is only for ``Part.plan``, and becomes ``Aborted``.
     ``artemis.regions.commands`` and ``artemis.coordination.commands`` explain the other reasons.
     """

@@ -86,7 +86,7 @@ def fan_out_writes() -> Iterator[Write]:
     yield Write("PUT", "/v1/catalog/register", node | {"Checks": checks})
     yield Write("PUT", "/v1/catalog/deregister", {"Node": NAME})
     yield Write("POST", "/api/sessions/close", {"id": SESSION})
-    yield Write("POST", "/api/keys/delete", {"prefix": NAME})
+    yield Write("POST", "/api/keys/delete", {"prefix": NAME, "force": True})
 
 
 def bulk_writes(port: int) -> Iterator[tuple[str, Write]]:

@@ -70,7 +70,7 @@ def largest_undo(cluster: Cluster, client: ArtemisClient) -> None:
     client.keys.delete_prefix("config/large/")
     click.echo(f"{client.keys.purge('config/', prefix=True):,} values purged")
     with ThreadPoolExecutor(len(others)) as pool:
-        total = sum(pool.map(client.keys.delete_prefix, others))
+        total = sum(pool.map(lambda prefix: client.keys.delete_prefix(prefix, force=True), others))
     click.echo(f"{total:,} keys deleted by {len(others)} concurrent requests")
     _report_pauses(cluster, before)
 

@@ -104,6 +104,18 @@ class NotRetained(ArtemisError):
     code: ClassVar[str] = "not-retained"
 
 
+class NothingToPurge(NotFound):
+    """A purge has found neither a key nor an earlier value, so what it was meant for may still be readable."""
+
+    code: ClassVar[str] = "not-found"
+
+
+class Irreversible(StateConflict):
+    """A deletion of keys is too large to undo."""
+
+    code: ClassVar[str] = "irreversible"
+
+
 class UndoConflict(StateConflict):
     """A key has changed since the revision that is to be undone."""
 

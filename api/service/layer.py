@@ -41,6 +41,7 @@ from artemis.api.service.history.reads import StoredHistory
 from artemis.api.service.history.recorder import Recorder
 from artemis.api.service.history.search import HistorySearch
 from artemis.api.service.history.store import Store
+from artemis.api.service.instances import InstanceService
 from artemis.api.service.keys.reversals import KeyReversalService
 from artemis.api.service.keys.service import KeyService
 from artemis.api.service.keys.versions import KeyVersionService
@@ -120,6 +121,9 @@ class ServiceLayer:
         self.outage_list = OutageList(node, self.clock, self.history.stored)
         self.outages = OutageReport(node, self.history)
         self.losses = LossService(node, self.authorizer, self.clock, self.outage_list)
+        self.instances = InstanceService(
+            node, self.authorizer, validator, self.registration, self.inventory, self.losses
+        )
         self.service_health = ServiceHealthReport(node, self.counter, self.losses)
         self.hiding_nodes = HidingNodes(node)
         self.tokens = TokenService(node, self.clock, self.authorizer.authenticator)

@@ -94,6 +94,8 @@ _host_change = partial(
 REGISTER = _instance_write(name="register", rate_limit="register", openapi="registerInstances")
 HEARTBEAT = _heartbeat(name="heartbeat", openapi="renewLeases")
 UNREGISTER = _instance_write(name="unregister", rate_limit="unregister", openapi="unregisterInstances")
+REGISTER_INSTANCE = _instance_write(name="register", rate_limit="register", openapi="registerInstance")
+UNREGISTER_INSTANCE = _instance_write(name="unregister", rate_limit="unregister", openapi="unregisterInstance")
 MIRROR_WRITE = Operation(
     name="mirror-write", permission="register", writes=True, rate_limit="register", audit_subject=INSTANCES
 )

@@ -44,6 +44,21 @@ class InstanceIs(Precondition, frozen=True, tag=1):
     epoch: int | None = None
 
 
+class IsNotPermanent(Precondition, frozen=True, tag=220):
+    """The instance with this key has a lease, or does not exist."""
+
+    since_format = formats.GUARDED_REGISTRATIONS
+    key: InstanceKey
+
+
+class HasNoOtherAddress(Precondition, frozen=True, tag=221):
+    """The instance with this key has exactly these ``addresses`` (``machines.addresses_of``), or does not exist."""
+
+    since_format = formats.GUARDED_REGISTRATIONS
+    key: InstanceKey
+    addresses: tuple[str, ...]
+
+
 class Register(Command, frozen=True, tag=1):
     """Register instances with new leases, atomically. An instance replaces the one with the same key."""
 

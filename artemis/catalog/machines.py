@@ -1,7 +1,7 @@
 """The machine on which an instance runs.
 
-These rules decide which instances a drain hides, so all members must agree on them. They are part of log format 6, and
-``counted_address`` of format 13.
+These rules decide which instances a drain hides, so all members must agree on them. They are part of log format 6,
+``counted_address`` of format 13, and ``addresses_of`` of format 14.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 from functools import lru_cache
 from ipaddress import IPv6Address, ip_address
 
+from artemis.common.text import url_host
 from artemis.model import Instance, InstanceKey, canonical
 
 _URL_CHARACTERS_MAX = 1_024
@@ -35,6 +36,28 @@ def counted_address(instance: Instance) -> tuple[str, int] | InstanceKey:
         port = int(digits) if digits.isascii() and digits.isdecimal() and len(digits) <= 5 else 0
         port = port or _DEFAULT_PORTS.get(canonical(scheme), 0)
     return (host, port) if host and port else instance.key
+
+
+def addresses_of(instance: Instance) -> tuple[str, ...]:
+    """Each ``host:port`` at which callers reach an instance, sorted: some use its IP and port, and others its URL.
+
+    A URL that does not name one host, such as that of a Unix socket, counts as a whole.
+    """
+    url = instance.url or ""
+    scheme, host, digits = _split_url(url)
+    is_number = digits.isascii() and digits.isdecimal() and len(digits) <= 5
+    if not scheme or "," in host or (digits and not is_number):
+        host = ""
+    url_port = int(digits) if is_number and host else _DEFAULT_PORTS.get(canonical(scheme), 0)
+    by_url = _address(host, url_port) or url
+    by_ip = _address((instance.ip or "").strip() or host, instance.port if instance.port > 0 else url_port)
+    return tuple(sorted({by_url, by_ip} - {""}))
+
+
+def _address(host: str, port: int) -> str:
+    """``host:port`` in the form in which it is compared. Port 0 is left out. Empty without a host."""
+    host = url_host(canonical_address(host).removesuffix("."))
+    return f"{host}:{port}" if host and port else host
 
 
 def _split_url(url: str | None) -> tuple[str, str, str]:

@@ -21,7 +21,9 @@ from artemis.catalog import section
 from artemis.catalog.alarms import Alarms
 from artemis.catalog.commands import (
     Condition,
+    HasNoOtherAddress,
     InstanceIs,
+    IsNotPermanent,
     Quota,
     Register,
     Registration,
@@ -32,7 +34,7 @@ from artemis.catalog.commands import (
     UnregisterCrashed,
 )
 from artemis.catalog.copies import Copies, add_count
-from artemis.catalog.machines import machine_of, origin_of
+from artemis.catalog.machines import addresses_of, machine_of, origin_of
 from artemis.catalog.roles import Roles
 from artemis.catalog.services import ServiceIndex
 from artemis.catalog.serving import Serving
@@ -128,7 +130,7 @@ class Catalog(Part):
     name = "catalog"
     commands = (Register, Renew, RenewGroups, Unregister, UnregisterCrashed, SetQuota)
     steps = (Register, Renew, Unregister)
-    conditions = (InstanceIs,)
+    conditions = (InstanceIs, IsNotPermanent, HasNoOtherAddress)
 
     def __init__(self, state: State) -> None:
         self.index = ServiceIndex()
@@ -563,8 +565,15 @@ class Catalog(Part):
 
     # Transactions
 
-    def holds(self, condition: InstanceIs, state: State) -> bool:
-        return _holds(Condition(0, condition.revision, condition.epoch), self.find_own(condition.key))
+    def holds(self, condition: InstanceIs | IsNotPermanent | HasNoOtherAddress, state: State) -> bool:
+        record = self.find_own(condition.key)
+        if isinstance(condition, InstanceIs):
+            return _holds(Condition(0, condition.revision, condition.epoch), record)
+        if record is None:
+            return True
+        if isinstance(condition, IsNotPermanent):
+            return not record.permanent
+        return addresses_of(record.instance) == condition.addresses
 
     def plan(self, step: Register | Renew | Unregister, plan: Plan, state: State) -> RefusalReason | None:
         if step.conditions:

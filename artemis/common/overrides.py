@@ -37,6 +37,11 @@ OVERRIDES: dict[ReasonCode, Override] = {
     "drops-claim": Override("force", True, "drop the claim"),
     "drops-definition": Override("force", True, "replace its whole definition"),
     "inherits-tokens": Override("force", True, "accept that"),
+    "empty-prefix": Override("force", True, "select all keys"),
+    "irreversible": Override("force", True, "delete them anyway"),
+    "nothing-retained": Override("force", True, "accept that"),
+    "permanent-instance": Override("force", True, "replace it with a lease"),
+    "other-address": Override("force", True, "replace it"),
 }
 
 

@@ -4,9 +4,9 @@ The bounded change history is not enough: it lacks a value that was written long
 can flush it. Here every write leaves a ``Version`` for each of its keys. ``keys.version_table`` stores them,
 ``keys.past`` reads them, and ``keys.reversals`` plans undos and restores.
 
-Versions never cause a write to be refused. Versions beyond the memory budget are dropped at the end of the log entry.
-Each write's versions are charged to an *account*, usually the writer's token, and the versions of the largest account
-are evicted first.
+Versions cause a write to be refused only if it asks for that (``WriteUndoableKeys``). Versions beyond the memory budget
+are dropped at the end of the log entry. Each write's versions are charged to an *account*, usually the writer's token,
+and the versions of the largest account are evicted first.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import chain
+from operator import attrgetter
 from typing import Annotated, Literal
 
 import msgspec
@@ -26,7 +27,7 @@ from artemis.access.attribution import actor_size
 from artemis.apply.ownership import ObjectRef, Ownership
 from artemis.common.sorted_names import common_prefix
 from artemis.keys import version_rows
-from artemis.keys.model import RECEIPTS, KeyEntry, KeysChanged
+from artemis.keys.model import RECEIPTS, DeletePrefix, KeyEntry, KeyOperation, KeysChanged, PutKey, WriteKeys
 from artemis.keys.part import Keys
 from artemis.keys.past import PastKeys, Unknown
 from artemis.keys.reversals import Restore, Reversal, Undo
@@ -39,8 +40,17 @@ from artemis.keys.version_table import (
     Write,
     low_watermark,
 )
-from artemis.outcomes import Configured, KeyPurged, KeysRestored, KeysReverted, Outcome, Refused
-from artemis.part import Command, Part, Section, SectionReader, State
+from artemis.outcomes import (
+    Configured,
+    KeyPurged,
+    KeysRestored,
+    KeysReverted,
+    Outcome,
+    RefusalReason,
+    Refused,
+    StepOutcome,
+)
+from artemis.part import Command, Part, Plan, Section, SectionReader, State
 
 # These bounds are part of the log format.
 UNDO_KEYS_MAX = 20_000
@@ -146,12 +156,22 @@ class PurgeKey(Command, frozen=True, tag=182):
         return True
 
 
+class WriteUndoableKeys(WriteKeys, frozen=True, tag=185):
+    """A write that is refused with ``irreversible`` if it deletes a prefix, and would be too large to get versions.
+
+    No earlier step of the transaction may write keys.
+    """
+
+    since_format = formats.GUARDED_KEYS
+
+
 class KeyVersions(Part):
     """The part that holds the versions of keys. Its public attributes are read only."""
 
     name = "key-versions"
     since_format = 9
     commands = (SetKeyVersions, UndoKeys, RestoreKeys, RestoreUnchangedKeys, PurgeKey)
+    steps = (WriteUndoableKeys,)
 
     def __init__(self, state: State) -> None:
         self._keys = state.part(Keys)
@@ -209,13 +229,18 @@ class KeyVersions(Part):
         if replaced is None:
             return Version(key, revision, position, written_bytes, None, None, VERSION_BYTES + len(key.encode()))
         size = VERSION_BYTES + replaced.size
-        withheld = _withheld_by_key(replaced)
-        if withheld is None and self._ownership.origins and self._is_from_variable(key):
-            withheld = "variable"
+        withheld = self._withheld(replaced)
         if withheld is None:
             return Version(key, revision, position, written_bytes, replaced, None, size)
         size -= len(replaced.value)
         return Version(key, revision, position, written_bytes, replaced.without_value(), withheld, size)
+
+    def _withheld(self, entry: KeyEntry) -> Withheld | None:
+        """Why the version of a current entry would not keep its value, or None."""
+        withheld = _withheld_by_key(entry)
+        if withheld is None and self._ownership.origins and self._is_from_variable(entry.key):
+            return "variable"
+        return withheld
 
     def _is_from_variable(self, key: str) -> bool:
         # ``artemis apply`` records which values came from environment variables only after writing its keys, so this
@@ -227,6 +252,48 @@ class KeyVersions(Part):
         """Whether the budget has room for the versions of one write."""
         size = _write_size(len(versions), actor) + sum([each.size for each in versions])
         return self.table.has_room(_account(actor, address, versions[0].key), size, self.settings.key_versions_bytes)
+
+    def is_irreversible(self, operations: Sequence[KeyOperation], actor: Actor | None, address: str | None) -> bool:
+        """Whether ``operations`` delete keys by a prefix, and are together too large to get versions.
+
+        False while versions are turned off, because the operator has then chosen that no write can be undone. The work
+        is bounded by ``UNDO_KEYS_MAX``, however many keys the prefixes cover.
+        """
+        if not self.is_enabled:
+            return False
+        by_name = self._keys.by_name
+        prefixes = _outermost([each.prefix for each in operations if isinstance(each, DeletePrefix)])
+
+        # Collect the keys in the order of their writes. A key that is deleted and put again counts twice.
+        unvisited = set(prefixes)
+        written: list[str] = []
+        deleted_count = 0
+        for operation in operations:
+            if isinstance(operation, DeletePrefix):
+                if operation.prefix in unvisited and deleted_count <= UNDO_KEYS_MAX:
+                    unvisited.remove(operation.prefix)
+                    names = self._keys.names.with_prefix(operation.prefix, most=UNDO_KEYS_MAX + 1)
+                    written += names
+                    deleted_count += len(names)
+            elif isinstance(operation, PutKey) or (operation.key in by_name and not operation.key.startswith(prefixes)):
+                written.append(operation.key)
+        if not deleted_count:
+            return False
+        if len(written) > UNDO_KEYS_MAX or self._is_entry_full(len(written)):
+            return True
+
+        # Add up what ``version_of`` would, without the cost of building the versions.
+        keys = written if len(written) == deleted_count else list(dict.fromkeys(written))
+        replaced = list(filter(None, map(by_name.get, keys)))
+        size = _write_size(len(keys), actor) + VERSION_BYTES * len(keys)
+        size += sum(map(attrgetter("size"), replaced))
+        new_keys = {each.key for each in operations if isinstance(each, PutKey) and each.key not in by_name}
+        size += sum([len(key.encode()) for key in new_keys])
+        account, budget = _account(actor, address, written[0]), self.settings.key_versions_bytes
+        if self.table.has_room(account, size, budget):
+            return False
+        size -= sum([len(entry.value) for entry in replaced if self._withheld(entry)])
+        return not self.table.has_room(account, size, budget)
 
     def room_bytes(self, actor: Actor | None, address: str | None, key: str) -> int:
         """The largest total size of new versions that the budget retains for a writer of ``key``."""
@@ -340,6 +407,16 @@ class KeyVersions(Part):
         # Versions must also expire in an idle cluster.
         return bool(self.table.writes)
 
+    # Transactions
+
+    def plan(self, step: WriteUndoableKeys, plan: Plan, state: State) -> RefusalReason | None:
+        if reason := self._keys.plan(step, plan, state):
+            return reason
+        return "irreversible" if self.is_irreversible(step.operations, state.actor, state.address) else None
+
+    def perform(self, step: WriteUndoableKeys, state: State) -> StepOutcome:
+        return self._keys.perform(step, state)
+
     # Commands
 
     def execute(self, command: SetKeyVersions | UndoKeys | RestoreKeys | PurgeKey, state: State) -> Outcome:
@@ -447,6 +524,15 @@ def restore_outcome(plan: Restore, revision: int) -> KeysRestored:
     """Summarize the plan of a possible restore, which is written at ``revision``."""
     named = tuple(plan.skipped)[:SESSION_KEYS_NAMED]
     return KeysRestored(revision, plan.revision, len(plan.puts), len(plan.deletions), len(plan.skipped), named)
+
+
+def _outermost(prefixes: Sequence[str]) -> tuple[str, ...]:
+    """Those of ``prefixes`` that start with no other. They cover the same keys, each key once."""
+    found: list[str] = []
+    for prefix in sorted(prefixes):
+        if not found or not prefix.startswith(found[-1]):
+            found.append(prefix)
+    return tuple(found)
 
 
 def _repeat_of(before: KeyEntry, revision: int, position: int) -> Version:

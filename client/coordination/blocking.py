@@ -125,9 +125,15 @@ class Keys(KeysHandle):
         """Delete a key. Return whether it existed."""
         return run_sync(AsyncKeys.delete(cast(AsyncKeys, self), key, expected_revision=expected_revision, lock=lock))
 
-    def delete_prefix(self, prefix: str, *, lock: LockHandle | None = None, dry_run: bool = False) -> int:
-        """Delete all keys that begin with ``prefix``. Return their number. A dry run only counts them."""
-        return run_sync(AsyncKeys.delete_prefix(cast(AsyncKeys, self), prefix, lock=lock, dry_run=dry_run))
+    def delete_prefix(
+        self, prefix: str, *, lock: LockHandle | None = None, dry_run: bool = False, force: bool = False
+    ) -> int:
+        """Delete all keys that begin with ``prefix``. Return their number.
+
+        Without ``force``, raises ``InvalidInput`` for the empty prefix, and ``Refused`` (code ``irreversible``) if the
+        deletion is too large to undo. A dry run only counts, and fails as the deletion would.
+        """
+        return run_sync(AsyncKeys.delete_prefix(cast(AsyncKeys, self), prefix, lock=lock, dry_run=dry_run, force=force))
 
     def transaction(
         self,
@@ -135,10 +141,16 @@ class Keys(KeysHandle):
         *,
         expected_revisions: Mapping[str, int] | None = None,
         lock: LockHandle | None = None,
+        force: bool = False,
     ) -> int:
-        """Apply all ``steps`` or none, and return the revision that they share."""
+        """Apply all ``steps`` or none, and return the revision that they share.
+
+        A step that deletes a prefix is refused as in ``delete_prefix``, unless ``force`` is set.
+        """
         return run_sync(
-            AsyncKeys.transaction(cast(AsyncKeys, self), steps, expected_revisions=expected_revisions, lock=lock)
+            AsyncKeys.transaction(
+                cast(AsyncKeys, self), steps, expected_revisions=expected_revisions, lock=lock, force=force
+            )
         )
 
     def history(
@@ -172,20 +184,21 @@ class Keys(KeysHandle):
             AsyncKeys.undo(cast(AsyncKeys, self), revision, prefix=prefix, partial=partial, dry_run=dry_run)
         )
 
-    def restore(self, prefix: str, to: int | datetime, *, dry_run: bool = False) -> RestoreResult:
+    def restore(self, prefix: str, to: int | datetime, *, dry_run: bool = False, force: bool = False) -> RestoreResult:
         """Atomically restore the keys that begin with ``prefix`` to a revision, or to a timezone-aware time.
 
         Keys of sessions stay as they are. Raises ``Refused`` and changes nothing if a version is gone (code
-        ``not-retained``), or a quota would be exceeded (``quota``).
+        ``not-retained``), or a quota would be exceeded (``quota``). The empty prefix requires ``force``.
         """
-        return run_sync(AsyncKeys.restore(cast(AsyncKeys, self), prefix, to, dry_run=dry_run))
+        return run_sync(AsyncKeys.restore(cast(AsyncKeys, self), prefix, to, dry_run=dry_run, force=force))
 
-    def purge(self, key: str, *, prefix: bool = False, dry_run: bool = False) -> int:
+    def purge(self, key: str, *, prefix: bool = False, dry_run: bool = False, force: bool = False) -> int:
         """Erase the earlier values of a key or, with ``prefix``, of all that begin with ``key``. Return their number.
 
-        Current values stay. A dry run only counts.
+        Current values stay. Without ``force``, raises ``InvalidInput`` for the empty prefix, and ``Refused`` (code
+        ``not-found``) if there is neither such a key nor an earlier value. A dry run only counts, and fails likewise.
         """
-        return run_sync(AsyncKeys.purge(cast(AsyncKeys, self), key, prefix=prefix, dry_run=dry_run))
+        return run_sync(AsyncKeys.purge(cast(AsyncKeys, self), key, prefix=prefix, dry_run=dry_run, force=force))
 
     def watch(self, prefix: str = "", *, since: int | None = None) -> Iterator[KeyEvent]:
         """Yield every change of the keys that begin with ``prefix``, once and in order, until the client is closed.

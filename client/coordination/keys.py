@@ -89,7 +89,12 @@ class KeysHandle:
         return await client.connection.call(calls.post(client.factory, what, path, body, response_type))
 
     async def _transact(
-        self, steps: Sequence[Put | Delete], expected: Mapping[str, int | None], lock: LockHandle | None
+        self,
+        steps: Sequence[Put | Delete],
+        expected: Mapping[str, int | None],
+        lock: LockHandle | None,
+        *,
+        force: bool = False,
     ) -> _Result:
         client = self._client
         client.runtime.check_usable()
@@ -99,7 +104,7 @@ class KeysHandle:
             if not isinstance(lock, LockHandle):
                 raise InvalidInput("lock", f"must be the result of client.lock, not {type(lock).__name__}")
             conditions.append({"lock": lock.name, "token": lock.token})
-        body = {"conditions": conditions, "operations": [_encode_step(step) for step in steps]}
+        body = {"conditions": conditions, "operations": [_encode_step(step) for step in steps], **_forced(force)}
         what = f"write of the key {steps[0].key!r}" if len(steps) == 1 else f"transaction of {len(steps)} steps"
         sessions = [step.session for step in steps if isinstance(step, Put) and step.session is not None]
         headers = token_headers_of(sessions[0]) if sessions else {}
@@ -156,13 +161,20 @@ class AsyncKeys(KeysHandle):
         calls.require_text("key", key)
         return (await self._transact([Delete(key)], {key: expected_revision}, lock)).deleted > 0
 
-    async def delete_prefix(self, prefix: str, *, lock: LockHandle | None = None, dry_run: bool = False) -> int:
-        """Delete all keys that begin with ``prefix``. Return their number. A dry run only counts them."""
+    async def delete_prefix(
+        self, prefix: str, *, lock: LockHandle | None = None, dry_run: bool = False, force: bool = False
+    ) -> int:
+        """Delete all keys that begin with ``prefix``. Return their number.
+
+        Without ``force``, raises ``InvalidInput`` for the empty prefix, and ``Refused`` (code ``irreversible``) if the
+        deletion is too large to undo. A dry run only counts, and fails as the deletion would.
+        """
         if dry_run:
             calls.require_text("prefix", prefix)
             what = f"preview of the deletion of {prefix!r}"
-            return (await self._read(what, "/keys/preview-delete", {"prefix": prefix}, _DeletionPreview)).deleted
-        return (await self._transact([Delete(prefix, prefix=True)], {}, lock)).deleted
+            query = {"prefix": prefix, **_forced(force)}
+            return (await self._read(what, "/keys/preview-delete", query, _DeletionPreview)).deleted
+        return (await self._transact([Delete(prefix, prefix=True)], {}, lock, force=force)).deleted
 
     async def transaction(
         self,
@@ -170,9 +182,13 @@ class AsyncKeys(KeysHandle):
         *,
         expected_revisions: Mapping[str, int] | None = None,
         lock: LockHandle | None = None,
+        force: bool = False,
     ) -> int:
-        """Apply all ``steps`` or none, and return the revision that they share."""
-        return (await self._transact(tuple(steps), expected_revisions or {}, lock)).revision
+        """Apply all ``steps`` or none, and return the revision that they share.
+
+        A step that deletes a prefix is refused as in ``delete_prefix``, unless ``force`` is set.
+        """
+        return (await self._transact(tuple(steps), expected_revisions or {}, lock, force=force)).revision
 
     async def history(
         self,
@@ -209,14 +225,16 @@ class AsyncKeys(KeysHandle):
             return await self._read(what, "/keys/preview-undo", fields, UndoResult)
         return await self._write(what, "/keys/undo", fields, UndoResult)
 
-    async def restore(self, prefix: str, to: int | datetime, *, dry_run: bool = False) -> RestoreResult:
+    async def restore(
+        self, prefix: str, to: int | datetime, *, dry_run: bool = False, force: bool = False
+    ) -> RestoreResult:
         """Atomically restore the keys that begin with ``prefix`` to a revision, or to a timezone-aware time.
 
         Keys of sessions stay as they are. Raises ``Refused`` and changes nothing if a version is gone (code
-        ``not-retained``), or a quota would be exceeded (``quota``).
+        ``not-retained``), or a quota would be exceeded (``quota``). The empty prefix requires ``force``.
         """
         calls.require_text("prefix", prefix)
-        fields: dict[str, object] = {"prefix": prefix}
+        fields: dict[str, object] = {"prefix": prefix, **_forced(force)}
         if isinstance(to, datetime) and to.utcoffset() is not None:
             fields["at"] = max(0, round(to.timestamp() * 1_000_000) // 1000)
         elif type(to) is int:
@@ -228,13 +246,15 @@ class AsyncKeys(KeysHandle):
             return await self._read(what, "/keys/preview-restore", fields, RestoreResult)
         return await self._write(what, "/keys/restore", fields, RestoreResult)
 
-    async def purge(self, key: str, *, prefix: bool = False, dry_run: bool = False) -> int:
+    async def purge(self, key: str, *, prefix: bool = False, dry_run: bool = False, force: bool = False) -> int:
         """Erase the earlier values of a key or, with ``prefix``, of all that begin with ``key``. Return their number.
 
-        Current values stay. A dry run only counts.
+        Current values stay. Without ``force``, raises ``InvalidInput`` for the empty prefix, and ``Refused`` (code
+        ``not-found``) if there is neither such a key nor an earlier value. A dry run only counts, and fails likewise.
         """
         calls.require_text("key", key)
-        what, fields = f"purge of the key {key!r}", {"prefix" if prefix else "key": key}
+        what = f"purge of the key {key!r}"
+        fields = {"prefix" if prefix else "key": key, **_forced(force)}
         if dry_run:
             return (await self._read(what, "/keys/preview-purge", fields, _Purged)).purged
         return (await self._write(what, "/keys/purge", fields, _Purged)).purged
@@ -260,6 +280,11 @@ class AsyncKeys(KeysHandle):
         token is refused.
         """
         return await follow_keys(self._client, prefix, persist=persist)
+
+
+def _forced(force: bool) -> dict[str, object]:
+    """The field ``force`` of a request. The default is left out, so that applications work during an upgrade."""
+    return {"force": True} if force else {}
 
 
 def _encode_step(step: Put | Delete) -> dict[str, object]:

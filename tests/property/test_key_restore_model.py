@@ -84,7 +84,7 @@ class History:
         self.send("POST", "/api/keys/transaction", {"operations": self.random.sample(steps, 3)})
 
     def native_deletion(self):
-        self.send("POST", "/api/keys/delete", {"prefix": self.random.choice([*PREFIXES[1:], *KEYS])})
+        self.send("POST", "/api/keys/delete", {"prefix": self.random.choice([*PREFIXES[1:], *KEYS]), "force": True})
 
     def repeating_job(self):
         body = {"operations": [{"op": "put", **self.put_fields()} for _ in range(2)]}
@@ -127,7 +127,8 @@ class History:
 
     def restore(self):
         revision = max(0, self.registry.revision - self.random.randrange(15))
-        self.send("POST", "/api/keys/restore", {"prefix": self.random.choice(PREFIXES), "revision": revision})
+        prefix = self.random.choice(PREFIXES)
+        self.send("POST", "/api/keys/restore", {"prefix": prefix, "revision": revision, "force": True})
 
     def purge(self):
         key = self.key()
@@ -159,7 +160,7 @@ class History:
         """Restore a copy of the state. Returns the revision that a refusal names, or None after a success."""
         copy, now, then = snapshot.decode(stored), contents(self.registry), self.stores[revision]
         preview = self.site.api.send(
-            "GET", f"/api/keys/preview-restore?prefix={prefix}&revision={revision}", headers=ADMIN
+            "GET", f"/api/keys/preview-restore?prefix={prefix}&revision={revision}&force=true", headers=ADMIN
         ).json()
         outcome = applied(copy, RestoreKeys(prefix, revision))
         if not isinstance(outcome, KeysRestored):

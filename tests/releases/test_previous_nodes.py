@@ -77,8 +77,28 @@ def test_the_calls_of_a_running_application_work(node):
             client.keys.put("app/limit", b"2", lock=lock)
         assert client.keys.get("app/limit").value == b"2"
         assert next(each for each in client.keys.watch("app/", since=since) if isinstance(each, KeyChanges)).changes
+        assert client.keys.delete_prefix("app/") == 1
         registration.unregister()
         assert not client.lookup("app").instances
+
+
+def test_a_command_changes_nothing_if_the_node_lacks_its_guard(artemis, node):
+    writer = Writer(node)
+    writer.register(instance("guarded", "a"))
+    artemis("kv put guarded/key old")
+    artemis("kv put guarded/key new")
+    history = artemis("kv history guarded/")
+    for line, code in (
+        ("register guarded b --url http://127.0.0.1:1/", 1),
+        ("unregister guarded a", 1),
+        ("kv delete --prefix guarded/", 2),
+        ("kv delete --prefix guarded/ --dry-run", 2),
+        ("kv restore guarded/ --to 1", 2),
+        ("kv purge guarded/key", 2),
+    ):
+        assert "may run an older version" in artemis(line, code)
+    assert (writer.listed("guarded"), artemis("kv history guarded/")) == ({"a"}, history)
+    artemis("kv delete guarded/key")
 
 
 @pytest.mark.parametrize(

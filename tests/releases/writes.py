@@ -148,6 +148,9 @@ class Writer:
             ("unregister", {"instance_keys": [key(service, "bare")]}),
         ):
             self.send("POST", f"/api/registry/{operation}", body)
+        if self.node.installation.has_flag("kv purge", "--force"):  # came with the same release as these routes
+            self.send("POST", "/api/instances/register", {"instance": instance(service, "manual"), "default_id": True})
+            self.send("POST", "/api/instances/unregister", {"service_id": service, "instance_id": "manual"})
         self.register(instance(f"{service}-crashed", "crashed"))
         crashed = {"instance_keys": [key(f"{service}-crashed", "crashed")]}
         self.send("POST", "/api/registry/unregister", crashed, headers={"x-artemis-crash": "SIGABRT"}, variant="crash")

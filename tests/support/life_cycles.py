@@ -59,6 +59,7 @@ from artemis.keys.versions import (
     RestoreUnchangedKeys,
     SetKeyVersions,
     UndoKeys,
+    WriteUndoableKeys,
 )
 from artemis.leases.overload import ReportMissed, ReportOverload
 from artemis.leases.part import SetProtection
@@ -243,6 +244,7 @@ def keys(name, registry):
     yield RestoreUnchangedKeys(prefix, second, second)
     yield UndoKeys(second, prefix)
     yield PurgeKey(f"{prefix}a")
+    yield together(WriteUndoableKeys((DeletePrefix(f"{prefix}a"),)))
     yield together(WriteKeys((DeletePrefix(prefix),)))
 
 

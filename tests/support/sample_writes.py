@@ -145,6 +145,8 @@ REGISTRY = [
     post("lost-services/dismiss", {"service_ids": ["billing-job"]}),
     post("registry/register", {"instances": [order("a", port=81), order("new")]}),
     post("registry/register", {"instances": [order("new", checks=TTL_CHECK), order("plain")]}, note="with checks"),
+    post("instances/register", {"instance": order("new"), "default_id": True}),
+    post("instances/unregister", {"service_id": "orders", "instance_id": "a"}),
     post("registry/heartbeat", {"instance_keys": [snake_key(order("a")), snake_key(order("b"))]}),
     post("registry/unregister", {"instance_keys": [snake_key(order("a")), snake_key(order("c"))]}),
     *(

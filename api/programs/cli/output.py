@@ -37,7 +37,7 @@ _CODES = {
 }
 _FORBIDDEN = ("http-401", "http-403", "no-permission")
 _UNKNOWN_TO_NODE = ("unknown-route", "unknown-field", "unknown-parameter")
-_SELF_EXPLANATORY = ("http-401", "http-403", "http-409", "below-minimum")
+_SELF_EXPLANATORY = ("http-401", "http-403", "http-409", "below-minimum", "irreversible", "not-found")
 """Error codes that are omitted from the output, because the node's message explains them.
 
 Other HTTP errors may come from a proxy, whose message says little without the status code.

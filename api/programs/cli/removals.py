@@ -109,15 +109,25 @@ def instance_notice(service: str, instance: str, rows: Sequence[Row], definition
 
 def registration_notice(service: str, instance: str, region: str | None) -> Notice:
     """Prepare the notice of the permanent instance that a registration replaces, if there is one."""
+    return instance_notice(service, instance, *read_permanent(service, instance, region or ""))
+
+
+def read_permanent(service: str, instance: str, region: str | None) -> tuple[list[Row], list[Row]]:
+    """Return the last two arguments of ``instance_notice``, for one region or with None for all.
+
+    Both are empty without a terminal, or if a read fails.
+    """
 
     def read(get: Get) -> tuple[list[Row], list[Row]]:
-        listed = get("instances", service=service, instance=instance)["instances"]
-        rows = [row for row in listed if row.get("permanent") and canonical(row.get("region_id")) == canonical(region)]
-        # Most registrations replace nothing permanent, and so need no export of their service.
+        rows = [
+            row for row in get("instances", service=service, instance=instance)["instances"] if row.get("permanent")
+        ]
+        if region is not None:
+            rows = [row for row in rows if canonical(row.get("region_id")) == canonical(region)]
+        # Most writes concern nothing permanent, and so need no export of their service.
         return rows, _export(get, "instances", service) if rows else []
 
-    rows, definitions = _read_optionally("instances", service, read) or ([], [])
-    return instance_notice(service, instance, rows, definitions)
+    return _read_optionally("instances", service, read) or ([], [])
 
 
 def read_definitions(section: str, name: str) -> list[Row]:

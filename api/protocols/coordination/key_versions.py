@@ -10,7 +10,7 @@ from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.coordination import schemas
 from artemis.api.protocols.coordination.codec import Codec
-from artemis.api.protocols.coordination.keys import parse_deletion
+from artemis.api.protocols.coordination.keys import deletion_conditions, parse_deletion
 from artemis.api.service.keys.reversals import RestoreRequest, steps_of
 from artemis.keys.model import DeleteKey
 from artemis.keys.versions import PurgeKey, UndoKeys, restore_outcome
@@ -30,9 +30,15 @@ class KeyVersionRoutes:
     async def preview_deletion(self, request: ApiRequest) -> ApiResponse:
         read, query = await self._codec.read(request, schemas.KeyDeletionQuery)
         deletion = parse_deletion(query.key, query.prefix, "")
-        deleted, undoable = await self._versions.preview_deletion(request.principal, request.address, deletion)
-        room_bytes = self._versions.room_bytes(request.principal, request.address, query.key or query.prefix or "")
-        return self._codec.respond(schemas.KeyDeletionPreview(read.revision, deleted, undoable, room_bytes), read.level)
+        conditions = deletion_conditions(query.key, query.expected_revision)
+        principal, address = request.principal, request.address
+        deleted, undoable = await self._versions.preview_deletion(principal, address, deletion, force=query.force)
+        room_bytes = self._versions.room_bytes(principal, address, query.key or query.prefix or "")
+        body = schemas.KeyDeletionPreview(read.revision, deleted, undoable, room_bytes)
+        if conditions and (actual := self._versions.conflicting_revision(conditions[0])) is not None:
+            body.deleted = 0
+            body.failed = [schemas.FailedCondition(0, actual)]
+        return self._codec.respond(body, read.level)
 
     async def preview_undo(self, request: ApiRequest) -> ApiResponse:
         read, query = await self._codec.read(request, schemas.KeyUndo)
@@ -48,7 +54,7 @@ class KeyVersionRoutes:
 
     async def preview_restore(self, request: ApiRequest) -> ApiResponse:
         read, query = await self._codec.read(request, schemas.KeyRestore)
-        wanted = RestoreRequest(query.prefix, query.revision, query.at, query.unchanged_since)
+        wanted = RestoreRequest(query.prefix, query.revision, query.at, query.unchanged_since, query.force)
         preview = await self._reversals.preview_restore(request.principal, request.address, wanted)
         body = schemas.KeyRestorePreview(
             **asdict(restore_outcome(preview.plan, read.revision)),
@@ -62,20 +68,21 @@ class KeyVersionRoutes:
 
     async def restore(self, request: ApiRequest) -> ApiResponse:
         call, body = await self._codec.write(request, schemas.KeyRestore)
-        wanted = RestoreRequest(body.prefix, body.revision, body.at, body.unchanged_since)
+        wanted = RestoreRequest(body.prefix, body.revision, body.at, body.unchanged_since, body.force)
         done, undoable, kept = await self._reversals.restore(call, wanted)
         response = schemas.KeyRestoreResponse(**asdict(done), undoable=undoable, same_second=kept or UNSET)
         return self._codec.respond(response)
 
     async def preview_purge(self, request: ApiRequest) -> ApiResponse:
-        read, query = await self._codec.read(request, schemas.KeyDeletionQuery)
-        preview = await self._versions.preview_purge(request.principal, _parse_purge(query.key, query.prefix))
+        read, query = await self._codec.read(request, schemas.KeyPurgeQuery)
+        command = _parse_purge(query.key, query.prefix)
+        preview = await self._versions.preview_purge(request.principal, command, force=query.force)
         body = schemas.KeyPurgePreview(read.revision, preview.purged, preview.exists, preview.values)
         return self._codec.respond(body, read.level)
 
     async def purge(self, request: ApiRequest) -> ApiResponse:
         call, body = await self._codec.write(request, schemas.KeyPurge)
-        done = await self._versions.purge(call, _parse_purge(body.key, body.prefix))
+        done = await self._versions.purge(call, _parse_purge(body.key, body.prefix), force=body.force)
         return self._codec.respond(schemas.KeyPurgeResponse(done.revision, done.purged, done.exists))
 
 

@@ -32,18 +32,15 @@ class KeyRoutes:
 
     async def delete(self, request: ApiRequest) -> ApiResponse:
         call, body = await self._codec.write(request, schemas.KeyDelete)
-        operation, conditions = parse_deletion(body.key, body.prefix, ""), []
-        if body.expected_revision is not None:
-            if body.key is None:
-                raise bad_request("expected_revision: cannot be combined with prefix")
-            conditions.append(KeyHasRevision(body.key, body.expected_revision))
-        return self._written(await self._keys.write(call, conditions, [operation], name_lists=False))
+        operation = parse_deletion(body.key, body.prefix, "")
+        conditions = deletion_conditions(body.key, body.expected_revision)
+        return self._written(await self._keys.write(call, conditions, [operation], name_lists=False, force=body.force))
 
     async def transaction(self, request: ApiRequest) -> ApiResponse:
         call, body = await self._codec.write(request, schemas.KeyTransaction)
         conditions = [_condition(each, f"conditions[{position}]") for position, each in enumerate(body.conditions)]
         operations = [_operation(each, f"operations[{position}].") for position, each in enumerate(body.operations)]
-        return self._written(await self._keys.write(call, conditions, operations))
+        return self._written(await self._keys.write(call, conditions, operations, force=body.force))
 
     def _written(self, result: KeyResult) -> ApiResponse:
         index = result.failed_condition
@@ -122,6 +119,14 @@ def _operation(sent: schemas.TransactionOperation, path: str) -> KeyOperation:
     if sent.key is None or sent.value is None:
         raise bad_request(f"{path}{'key' if sent.key is None else 'value'}: is required")
     return PutKey(sent.key, sent.value, sent.flags or 0, sent.session)
+
+
+def deletion_conditions(key: str | None, expected_revision: int | None) -> list[KeyHasRevision]:
+    if expected_revision is None:
+        return []
+    if key is None:
+        raise bad_request("expected_revision: cannot be combined with prefix")
+    return [KeyHasRevision(key, expected_revision)]
 
 
 def parse_deletion(key: str | None, prefix: str | None, path: str) -> DeleteKey | DeletePrefix:

@@ -53,6 +53,12 @@ Partial = Annotated[bool, Meta(description="If the token covers only parts of `p
 Exact = Annotated[str, Meta(description="Only this name. Cannot be combined with `prefix`.")]
 SinceText = Annotated[str, Meta(description="The last revision that was seen, or `now`.")]
 ExpectedRevision = Annotated[Count, Meta(description="Write only if the key has this revision. 0: if it is absent.")]
+ForceDeletion = Annotated[
+    bool, Meta(description="Delete a prefix although it is empty, or although the write is too large to undo.")
+]
+ForcePurge = Annotated[
+    bool, Meta(description="Accept the empty prefix, and a key or prefix under which nothing is retained.")
+]
 Flags = Annotated[int, Meta(ge=0, description="An unsigned 64-bit number that only clients interpret.")]
 
 
@@ -242,6 +248,7 @@ class KeyDelete(Request, frozen=True):
     key: str | None = None
     prefix: str | None = None
     expected_revision: ExpectedRevision | None = None
+    force: ForceDeletion = False
 
 
 class TransactionCondition(Request, frozen=True):
@@ -267,6 +274,7 @@ class TransactionOperation(Request, frozen=True):
 class KeyTransaction(Request, frozen=True):
     operations: list[TransactionOperation]
     conditions: list[TransactionCondition] = []
+    force: ForceDeletion = False
 
 
 class KeyQuery(Request, frozen=True):
@@ -319,6 +327,14 @@ class KeyVersionQuery(Request, frozen=True):
 class KeyDeletionQuery(Request, frozen=True):
     prefix: Prefix | None = None
     key: Exact | None = None
+    expected_revision: ExpectedRevision | None = None
+    force: ForceDeletion = False
+
+
+class KeyPurgeQuery(Request, frozen=True):
+    prefix: Prefix | None = None
+    key: Exact | None = None
+    force: ForcePurge = False
 
 
 class KeyUndo(Request, frozen=True):
@@ -340,6 +356,7 @@ class KeyRestore(Request, frozen=True):
         ]
         | None
     ) = None
+    force: Annotated[bool, Meta(description="Accept the empty prefix, which restores all keys.")] = False
 
 
 class KeyPurge(Request, frozen=True):
@@ -347,6 +364,7 @@ class KeyPurge(Request, frozen=True):
 
     key: str | None = None
     prefix: str | None = None
+    force: ForcePurge = False
 
 
 class FailedCondition(Struct):
@@ -408,6 +426,7 @@ class KeyDeletionPreview(Struct):
     room_bytes: Annotated[
         int, Meta(description="How many bytes of replaced values the cluster can retain for the caller's next writes.")
     ]
+    failed: Annotated[list[FailedCondition], Meta(description="Only if `expected_revision` fails.")] | UnsetType = UNSET
 
 
 class KeyUndoResponse(Struct):
@@ -455,6 +474,11 @@ class KeyPurgePreview(KeyPurgeResponse):
     values: Annotated[list[PurgedValue], Meta(description="Up to 1,000 of the earlier values.")]
 
 
+FaultCode = Literal[
+    "session-not-found", "stale-attempt", "quota", "conflict", "compacted", "not-retained", "irreversible", "not-found"
+]
+
+
 class CoordinationFault(Struct, omit_defaults=True):
     """A request that failed. The message names the cause, and `code` the cases that a client has to handle."""
 
@@ -463,4 +487,4 @@ class CoordinationFault(Struct, omit_defaults=True):
     error: str
     message: str
     path: str
-    code: Literal["session-not-found", "stale-attempt", "quota", "conflict", "compacted", "not-retained"] | None = None
+    code: FaultCode | None = None

@@ -34,6 +34,10 @@ class CoordinationOperation(NamedTuple):
 _SESSION = "0c7e2f1a-5b1d-4c3e-9a57-3f0d6c1b8e42"
 _CLAIM = {"name": "reports/nightly", "session": _SESSION, "attempt": 1}
 _KEY = "config/orders/limit"
+_PREFIX_GUARD = (
+    "Without `force`, the deletion of a prefix is refused if the prefix is empty (400), or if the write is too large "
+    "to undo (409, `irreversible`)."
+)
 _CONDITIONS = "A failed condition is a 200 with `succeeded` false. Values are base64."
 
 OPERATIONS = (
@@ -195,7 +199,8 @@ OPERATIONS = (
     CoordinationOperation(
         "writeKeys",
         "Write several keys, or none",
-        f"Conditions see the state before the transaction, and all its writes share one revision. {_CONDITIONS}",
+        f"Conditions see the state before the transaction, and all its writes share one revision. {_CONDITIONS} "
+        f"{_PREFIX_GUARD}",
         schemas.KeyTransaction,
         schemas.KeyWriteResponse,
         {
@@ -227,7 +232,7 @@ OPERATIONS = (
     CoordinationOperation(
         "previewKeyDeletion",
         "Preview a deletion of keys",
-        "Counts the keys, and says whether their deletion could be undone.",
+        "Counts the keys, and says whether their deletion could be undone, or fails as the deletion would.",
         schemas.KeyDeletionQuery,
         schemas.KeyDeletionPreview,
         {"prefix": "config/orders/"},
@@ -235,7 +240,7 @@ OPERATIONS = (
     CoordinationOperation(
         "deleteKeys",
         "Delete a key, or all with a prefix",
-        "A failed condition is a 200 with `succeeded` false.",
+        f"A failed condition is a 200 with `succeeded` false. {_PREFIX_GUARD}",
         schemas.KeyDelete,
         schemas.KeyWriteResponse,
         {"prefix": "config/orders/"},
@@ -287,7 +292,8 @@ OPERATIONS = (
         "restoreKeys",
         "Restore all keys with a prefix to an earlier revision or time",
         "One write, which can be undone. It skips the keys of sessions. Nothing changes if a version is gone (410), "
-        "the quota would be exceeded (409), or the write would be too large to undo (400).",
+        "the quota would be exceeded (409), or the write would be too large to undo (400). The empty prefix requires "
+        "`force`.",
         schemas.KeyRestore,
         schemas.KeyRestoreResponse,
         {"prefix": "config/orders/", "revision": 57},
@@ -296,15 +302,16 @@ OPERATIONS = (
     CoordinationOperation(
         "previewKeyPurge",
         "Preview a purge",
-        "Lists the earlier values that a purge would erase, without their content.",
-        schemas.KeyDeletionQuery,
+        "Lists the earlier values that a purge would erase, without their content, or fails as the purge would.",
+        schemas.KeyPurgeQuery,
         schemas.KeyPurgePreview,
         {"key": _KEY},
     ),
     CoordinationOperation(
         "purgeKey",
         "Erase the earlier values of a key, or of all with a prefix",
-        "The current value stays. A watch that would need an erased value gets a 410.",
+        "The current value stays. A watch that would need an erased value gets a 410. Without `force`, the empty "
+        "prefix is refused (400), and so is a name under which nothing is retained (404).",
         schemas.KeyPurge,
         schemas.KeyPurgeResponse,
         {"key": _KEY},

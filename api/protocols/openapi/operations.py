@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple, get_type_hints
 
-from artemis.api.protocols.admin import failover, hosts, issuers, regions, teams, tokens
+from artemis.api.protocols.admin import failover, hosts, instances, issuers, regions, teams, tokens
 from artemis.api.protocols.admin import schemas as admin
 from artemis.api.protocols.admin.checks import RunChecks, TtlReport
 from artemis.api.protocols.admin.losses import Dismissal
@@ -20,6 +20,7 @@ from artemis.api.protocols.admin.traffic import BringBack, PullOut, RuleChange
 from artemis.api.protocols.openapi import schemas
 from artemis.api.protocols.openapi.schemas import described, response, response_of
 from artemis.api.service.consul.declarations import DeclaredHost
+from artemis.api.service.instances import RemovedInstance
 from artemis.api.service.outages.lost_services import LostService
 from artemis.api.service.reports.inventory import ServiceCounts
 from artemis.api.service.reports.machines import MachineCounts
@@ -494,6 +495,35 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             response("LostServiceList", services=list[LostService], next=schemas.Next),
             {"services": []},
             ("text", "service", "team", "interrupted", "after", "limit", *_READ),
+        ),
+        DocumentedOperation(
+            "registerInstance",
+            "Register one instance, as an operator",
+            "Without `force`, the response is 409 if a lease would replace a permanent instance, or if `default_id` is "
+            "set and the instance with this id has another address. A program that registers itself uses "
+            "`registerInstances`.",
+            response("InstanceRegistered"),
+            {},
+            _WRITE,
+            schemas.derive(
+                "InstanceRegistration",
+                None,
+                instances.InstanceRegistration,
+                required="instance",
+                instance=schemas.NewInstance,
+            ),
+            {"instance": {**_NAMED, "instance_id": "orders-2", "lease_ttl_ms": 20_000}},
+        ),
+        DocumentedOperation(
+            "unregisterInstance",
+            "Remove one instance, as an operator",
+            "Finds the regions of the instance. The response is 404 if there is nothing to remove. Removing the last "
+            "instance that a lost service had dismisses the loss.",
+            response("InstanceUnregistered", removed=list[RemovedInstance], refused=list[instances.RefusedRemoval]),
+            {"removed": [{**_KEY, "instance_id": "orders-2", "permanent": False, "available": True}], "refused": []},
+            _WRITE,
+            instances.InstanceRemoval,
+            {"service_id": "orders", "instance_id": "orders-2"},
         ),
         DocumentedOperation(
             "dismissLosses",

@@ -16,7 +16,7 @@ from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.coordination.views import RevertedWriter, SameSecond, UndoStep
 from artemis.api.service.keys.history import revision_at
 from artemis.api.service.keys.restore_context import reverted_writers, same_second
-from artemis.api.service.keys.service import KeyService, audit_fields
+from artemis.api.service.keys.service import KeyService, audit_fields, empty_prefix_error
 from artemis.api.service.keys.versions import REASONS, KeyVersionService
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, slices
@@ -44,6 +44,8 @@ class RestoreRequest(NamedTuple):
     at_ms: int | None
     unchanged_since: int | None = None
     """The revision of a preview. The restore is refused if it would overwrite a later change."""
+    force: bool = False
+    """Accept the empty prefix."""
 
 
 class RestorePreview(NamedTuple):
@@ -196,7 +198,7 @@ class KeyReversalService:
         call.describe = lambda: described
         self._keys.check_operation(call.principal, DeletePrefix(request.prefix))
         # Without a condition, the fingerprint must stay the one that is stored with earlier outcomes.
-        fields = request[:3] if request.unchanged_since is None else request
+        fields = request[:3] if request.unchanged_since is None else request[:4]
         key = idempotency_key(call.request_id, ("restore-keys", *fields))
         command = RestoreKeys(request.prefix, 0)
         async with self._versions.exclusively(call):
@@ -219,7 +221,9 @@ class KeyReversalService:
         raise error_for(outcome, command, node.registry)
 
     async def _restore_command(self, request: RestoreRequest) -> RestoreKeys:
-        """The command for a request. Raises if restores are unavailable, or if the target is in the future."""
+        """The command for a request. Raises if the request is invalid, or if restores are unavailable."""
+        if not request.prefix and not request.force:
+            raise empty_prefix_error()
         if (request.revision is None) == (request.at_ms is None):
             raise InvalidInput("revision", "give either revision or at")
         registry = self._node.registry

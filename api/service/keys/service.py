@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from artemis import formats
 from artemis.access.tokens import PrefixPermission
 from artemis.api.common.coordination import limits
 from artemis.api.common.errors import PermissionDenied, WatchCompacted
@@ -23,10 +24,13 @@ from artemis.api.service.event_filters import EventFilter
 from artemis.api.service.keys.history import KeyHistoryPage, read_history
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import Slicer
-from artemis.api.service.writes.commit import commit
-from artemis.api.service.writes.retries import idempotency_key
+from artemis.api.service.writes.commit import commit, wait_for_log_format
+from artemis.api.service.writes.refusals import irreversible_error
+from artemis.api.service.writes.retries import idempotency_key, is_first_attempt
+from artemis.common.overrides import with_advice
 from artemis.common.ring import Compacted
 from artemis.coordination.commands import HoldsLock
+from artemis.deduplication import RequestId
 from artemis.errors import InvalidInput
 from artemis.keys.model import (
     DeleteKey,
@@ -38,6 +42,7 @@ from artemis.keys.model import (
     PutKey,
     WriteKeys,
 )
+from artemis.keys.versions import WriteUndoableKeys
 from artemis.outcomes import Aborted, KeysWritten, Transacted
 from artemis.transactions import Transaction
 
@@ -92,10 +97,12 @@ class KeyService:
         operations: Sequence[KeyOperation],
         *,
         name_lists: bool = True,
+        force: bool = False,
     ) -> KeyResult:
         """Apply all operations if all conditions hold, else none.
 
-        ``name_lists``: errors name a field as ``operations[2].key`` rather than ``key``.
+        ``name_lists``: errors name a field as ``operations[2].key`` rather than ``key``. ``force``: delete a prefix
+        although it is empty, or although the write is too large to undo.
         """
         call.describe = lambda: audit_fields(operations[: limits.OPERATIONS_MAX])
         for field, items in ("conditions", conditions), ("operations", operations):
@@ -114,7 +121,10 @@ class KeyService:
         for session_id in dict.fromkeys(each.session_id for each in operations if isinstance(each, PutKey)):
             if session_id is not None:
                 await self._sessions.find(call, session_id)
-        key = idempotency_key(call.request_id, transaction)
+        # A refusal is a request's outcome too, so the forced request is another one.
+        key = idempotency_key(call.request_id, (transaction, "force") if force else transaction)
+        if not force and DeletePrefix in map(type, operations):
+            transaction = await self._guarded(call, key, conditions, tuple(operations), name_lists=name_lists)
         outcome: Transacted | Aborted = await commit(self._node, call, transaction, (Transacted, Aborted), key)
         if isinstance(outcome, Aborted):
             call.describe = lambda: {**audit_fields(operations), "applied": "not-applied"}
@@ -123,6 +133,31 @@ class KeyService:
             return KeyResult(outcome.revision, outcome.condition, 0, 0 if entry is None else entry.revision)
         deleted = sum(step.deleted for step in outcome.outcomes if isinstance(step, KeysWritten))
         return KeyResult(outcome.revision, None, deleted)
+
+    async def _guarded(
+        self,
+        call: CallContext,
+        key: RequestId | None,
+        conditions: Sequence[KeyCondition],
+        operations: tuple[KeyOperation, ...],
+        *,
+        name_lists: bool,
+    ) -> Transaction:
+        """The transaction for an unforced write that deletes a prefix. Raises if a guard refuses it already."""
+        node = self._node
+        if DeletePrefix("") in operations and await is_first_attempt(node, call, key):
+            path = f"operations[{operations.index(DeletePrefix(''))}]." if name_lists else ""
+            raise empty_prefix_error(path)
+        await wait_for_log_format(node, call.deadline)
+        if node.registry.log_format >= formats.GUARDED_KEYS:
+            return Transaction(tuple(conditions), (WriteUndoableKeys(operations),))
+
+        # The log cannot carry the guard until the upgrade is finalized, so test it just before the write.
+        transaction = Transaction(tuple(conditions), (WriteKeys(operations),))
+        would_apply = await is_first_attempt(node, call, key) and node.registry.failed_condition(transaction) is None
+        if would_apply and node.registry.key_versions.is_irreversible(operations, call.actor, call.address):
+            raise irreversible_error()
+        return transaction
 
     def undoable(self, revision: int) -> Undoable:
         """How much of the write that was just committed at ``revision`` an undo can revert."""
@@ -320,6 +355,12 @@ async def _first_batch(changes: Sequence[KeysChanged], topic: Topic, revision: i
                 size += write.size
             await slicer.spend()
     return found, revision
+
+
+def empty_prefix_error(path: str = "") -> InvalidInput:
+    """The error for a deletion, restore or purge of the empty prefix, which usually comes from an unset variable."""
+    rule = with_advice("must not be empty; nothing was changed", "empty-prefix", "http")
+    return InvalidInput(f"{path}prefix", rule, reason_code="empty-prefix")
 
 
 def audit_fields(operations: Sequence[KeyOperation]) -> dict[str, object]:

@@ -7,6 +7,7 @@ from artemis.access.tokens import TOKENS_MAX, PutToken
 from artemis.api.common.errors import (
     BelowMinimum,
     ClaimConflict,
+    Irreversible,
     PermissionDenied,
     QuotaExceeded,
     SessionNotFound,
@@ -17,12 +18,13 @@ from artemis.api.common.text import QUOTA_NOUNS, counted, share_text, shown, tea
 from artemis.apply.ownership import NOTES_BYTES_MAX, OWNERSHIP_BYTES_MAX, SET_OBJECTS_MAX
 from artemis.checks.definitions import CLUSTER_CHECKS_MAX, CLUSTER_PROBES_PER_SECOND_MAX
 from artemis.checks.table import RATE_UNIT
+from artemis.common.overrides import with_advice
 from artemis.coordination.commands import Acquire, MovePrimary, OpenSession, SetElection
 from artemis.coordination.model import SESSION_CLAIMS_MAX, WAITERS_MAX, elected_service
 from artemis.coordination.primaries import ELECTIONS_MAX
 from artemis.errors import ArtemisError, InvalidInput, RequestIdReused, Unavailable
 from artemis.keys.model import SESSION_KEYS_MAX
-from artemis.keys.versions import PURGE_VERSIONS_MAX, PurgeKey
+from artemis.keys.versions import PURGE_VERSIONS_MAX, UNDO_KEYS_MAX, PurgeKey
 from artemis.outcomes import FullShare, Overlap, Refused, Shortfall
 from artemis.part import Command
 from artemis.regions.commands import IMPORTS_MAX, POLICIES_MAX, DeleteImport, PutImport, SetFailover
@@ -79,6 +81,8 @@ def error_for(outcome: object, command: Command, registry: Registry) -> ArtemisE
                 f"the write would exceed quota_keys = {registry.sessions.quota.keys}, "
                 f"quota_key_bytes = {registry.sessions.quota.key_bytes}, or {SESSION_KEYS_MAX} keys for one session"
             )
+        case "irreversible", _:
+            return irreversible_error()
         case "too-large", PurgeKey():
             return InvalidInput("prefix", f"covers over {PURGE_VERSIONS_MAX} versions; purge longer prefixes")
         case "too-large", ManageWithMinimum():
@@ -103,6 +107,15 @@ def error_for(outcome: object, command: Command, registry: Registry) -> ArtemisE
             return StateConflict(f"a step of the write was refused ({outcome.reason}); nothing was written")
         case _:
             return Unavailable("this node restarted after it accepted the write", definite=True)
+
+
+def irreversible_error() -> Irreversible:
+    """The error for a deletion of a prefix that is too large to undo."""
+    cause = (
+        f"the deletion could not be undone: it has over {UNDO_KEYS_MAX:,} keys, or exceeds your share of "
+        "key_versions_bytes; nothing was changed. artemis kv export can save the keys"
+    )
+    return Irreversible(with_advice(cause, "irreversible", "http"), reason_code="irreversible")
 
 
 def share_error(full: FullShare) -> ArtemisError:

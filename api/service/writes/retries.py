@@ -6,6 +6,7 @@ from hashlib import blake2b
 
 import msgspec
 
+from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.writes.refusals import error_for
 from artemis.deduplication import RequestId
@@ -27,6 +28,15 @@ def idempotency_key(request_id: str | None, content: object) -> RequestId | None
         return None
     digest = blake2b(_canonical_encoder.encode(content), digest_size=FINGERPRINT_BYTES).digest()
     return RequestId(request_id, digest)
+
+
+async def is_first_attempt(node: ReplicatedRegistry, call: CallContext, key: RequestId | None) -> bool:
+    """Bring this node's state up to date, and return whether the request has no outcome yet.
+
+    A guard outside the state machine must let any other request through, so that it gets its first outcome.
+    """
+    await read_barrier(node, call.deadline)
+    return key is None or node.registry.outcome_of(key) is None
 
 
 def earlier_result(node: ReplicatedRegistry, key: RequestId | None) -> int | None:

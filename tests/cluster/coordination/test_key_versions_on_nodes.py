@@ -85,7 +85,8 @@ def test_the_largest_deletion_is_undone_in_one_change_that_followers_see(cluster
         assert [each.revision for each in event.changes] == [result.revision] * undo.UNDO_KEYS_MAX
         until(lambda: len(view) == undo.UNDO_KEYS_MAX)
         client.keys.put("large/one-more", b"")
-        assert client.request("/api/keys/delete", body={"prefix": "large/"}).content["undoable"] == "too-large"
+        forced = client.request("/api/keys/delete", body={"prefix": "large/", "force": True})
+        assert forced.content["undoable"] == "too-large"
 
 
 @pytest.mark.repetition(

@@ -229,7 +229,7 @@ KEY_NAMES = st.text("ab/", min_size=1, max_size=4)
 )
 @settings(max_examples=25, deadline=None)
 def test_a_partial_list_has_exactly_the_readable_keys(shared, keys, prefixes, separator):
-    shared.admin("keys/delete", {"prefix": ""})
+    shared.admin("keys/delete", {"prefix": "", "force": True})
     for key in keys:
         assert shared.admin("keys/put", {"key": key, "value": ""}).status_code == 200
     secret = shared.create("team", read_keys=prefixes)

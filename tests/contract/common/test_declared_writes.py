@@ -24,8 +24,8 @@ OUTCOME = "x-artemis-outcome"
 SUBJECTS = {
     "hosts/": "db-host|old-host",
     r"registry/\w+\.json": "local/billing/a",
-    "registry/register": "local/orders/new",
-    "registry/unregister": "local/orders/a",
+    "(registry|instances)/register": "local/orders/new",
+    "(registry|instances)/unregister": "local/orders/a",
     "checks/run": "{instance_id}",
     "pull-out": "{group[group_id]}",
     "bring-back": "{machine[ip]}",
@@ -112,7 +112,7 @@ def test_a_write_without_a_leader_is_audited_with_what_is_known_of_its_subject(n
             assert line["applied"] == "not-applied", write
             # The management API may name rows by numbers, which mean nothing without a current state.
             subject = node.subject_in(line, write)
-            assert re.search(r'"\w|[1-9]', subject) or "/management/group/" in write.path, (write, line)
+            assert re.search(r'"/?\w|[1-9]', subject) or "/management/group/" in write.path, (write, line)
 
 
 @pytest.mark.slow

@@ -240,6 +240,8 @@ def test_the_examples_are_what_a_node_answers(monkeypatch: pytest.MonkeyPatch) -
         "listInstances",
         "listMachines",
         "listLostServices",
+        "registerInstance",
+        "unregisterInstance",
         "dismissLosses",
         "promoteGroup",
         "setRule",

@@ -154,7 +154,7 @@ LAYERS = {
     ),
     SERVICE: (
         "layer",
-        "apply mirror",
+        "apply instances mirror",
         "reports",
         "consul eureka outages",
         "history keys traffic",

@@ -136,8 +136,8 @@ def _value_error(problem: str) -> CommandError:
 @click.option(
     "--prefix", is_flag=True, help="Delete all keys that begin with KEY. For example, pay also matches payroll/."
 )
-@click.option("--dry-run", is_flag=True, help="List the keys that would be deleted.")
-@click.option("--force", is_flag=True, help="Delete a prefix although it is too large to undo.")
+@click.option("--dry-run", is_flag=True, help="List the keys that would be deleted, or fail as the deletion would.")
+@click.option("--force", is_flag=True, help="Delete a prefix although it is empty, or too large to undo.")
 @_EXPECTED_REVISION
 @REQUEST_ID
 def delete(
@@ -149,14 +149,12 @@ def delete(
     """
     if prefix and expected_revision is not None:
         raise CommandError("--expected-revision applies to one key, and not with --prefix", EXIT_USAGE)
-    if prefix and not name:  # an unset shell variable must not delete everything
-        raise CommandError("the prefix must not be empty", EXIT_USAGE)
+    # A prefix always goes with ``force``, so that a node which lacks the guard refuses the request.
+    request = {"prefix": name, "force": force} if prefix else {"key": name}
     if dry_run:
-        _preview_deletion(name, prefix, expected_revision)
+        _preview_deletion(request, expected_revision)
         return
-    if prefix and not force:
-        _refuse_irreversible_deletion(name)
-    result = _write("keys/delete", {"prefix" if prefix else "key": name}, expected_revision, request_id)
+    result = _write("keys/delete", request, expected_revision, request_id)
     if prefix:
         text = f"deleted {counted(result['deleted'], 'key')}"
     else:
@@ -166,28 +164,16 @@ def delete(
         hint_undo(result["revision"], result["undoable"])
 
 
-def _refuse_irreversible_deletion(prefix: str) -> None:
+def _preview_deletion(request: dict[str, Any], expected_revision: int | None) -> None:
     need_leader()
-    preview = read("keys/preview-delete", prefix=prefix)
-    if preview["undoable"] == "too-large":
-        raise CommandError(
-            f"the deletion of {counted(preview['deleted'], 'key')} could not be undone: {NOT_UNDOABLE['too-large']}; "
-            "nothing was changed. Save the keys with artemis kv export, and use --force",
-            code="irreversible",
-        )
-
-
-def _preview_deletion(name: str, is_prefix: bool, expected_revision: int | None) -> None:
-    need_leader()
-    result = read("keys/preview-delete", **{"prefix" if is_prefix else "key": name})
+    result = read("keys/preview-delete", **request, expected_revision=expected_revision)
+    if "failed" in result:
+        raise _condition_error(request["key"], result["failed"][0]["revision"])
     result.pop("room_bytes", None)  # it depends on others' writes, and equal input must give equal output
-    if is_prefix:
-        keys = [each["key"] for each in read("keys", prefix=name, values="false")["entries"]]
+    if "prefix" in request:
+        keys = [each["key"] for each in read("keys", prefix=request["prefix"], values="false")["entries"]]
     else:
-        entry = read("keys/get", key=name)["entry"]
-        keys, revision = ([], 0) if entry is None else ([name], entry["revision"])
-        if expected_revision not in (None, revision):
-            raise _condition_error(name, revision)
+        keys = [request["key"]] if result["deleted"] else []
     show({**result, "keys": keys}, [*map(printable, keys), f"would delete {counted(len(keys), 'key')}"])
     if keys and result["undoable"] in NOT_UNDOABLE:
         warn(f"This deletion could not be undone: {NOT_UNDOABLE[result['undoable']]}.")

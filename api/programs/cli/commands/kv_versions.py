@@ -20,7 +20,7 @@ from artemis.api.programs.cli.commands.history import (
     table_with_actors,
 )
 from artemis.api.programs.cli.options import CliCommand, options
-from artemis.api.programs.cli.output import EXIT_USAGE, CommandError, hint, printable, show, table, time_of, warn
+from artemis.api.programs.cli.output import hint, printable, show, table, time_of, warn
 from artemis.api.programs.cli.permissions import is_denied
 from artemis.api.programs.cli.quoting import command_line
 from artemis.common.sorted_names import common_prefix
@@ -145,9 +145,10 @@ def _parse_target(text: str) -> dict[str, int]:
     help="Fail rather than revert a change that came after this revision, which a dry run names.",
 )
 @click.option("--dry-run", is_flag=True, help="Show what would change.")
+@click.option("--force", is_flag=True, help="Accept an empty PREFIX, which restores all keys.")
 @REQUEST_ID
 def restore(
-    prefix: str, to: Mapping[str, int], unchanged_since: int | None, dry_run: bool, request_id: str | None
+    prefix: str, to: Mapping[str, int], unchanged_since: int | None, dry_run: bool, force: bool, request_id: str | None
 ) -> None:
     """Restore the keys that begin with PREFIX to an earlier state, and delete those that were created since.
 
@@ -156,15 +157,13 @@ def restore(
 
     Example: artemis kv restore config/pay/ --to 56 --dry-run
     """
-    if not prefix:  # an unset shell variable must not revert everything
-        raise CommandError("the prefix must not be empty", EXIT_USAGE)
     if unchanged_since is not None:
         to = {**to, "unchanged_since": unchanged_since}
     if dry_run:
         need_leader()
-        result = read("keys/preview-restore", prefix=prefix, **to)
+        result = read("keys/preview-restore", prefix=prefix, force=force, **to)
     else:
-        result = dict(write("keys/restore", {"prefix": prefix, **to}, request_id).content)
+        result = dict(write("keys/restore", {"prefix": prefix, "force": force, **to}, request_id).content)
     has_changes = result["restored"] or result["deleted"]
     if dry_run:
         _show_steps(result)
@@ -178,7 +177,7 @@ def restore(
         hint(f"The state at {time_of(to['at'])} is that of revision {result['to_revision']}.")
     _hint_writers(result)
     if (kept := result.get("same_second")) and not options().json:
-        _warn_of_same_second(prefix, to["at"], kept, dry_run)
+        _warn_of_same_second(prefix, to["at"], kept, dry_run, force)
     if result["skipped"] and not dry_run:
         unnamed = result["skipped"] - len(result["session_keys"])
         names = ", ".join(result["session_keys"]) + (f", and {unnamed} more" if unnamed else "")
@@ -186,7 +185,7 @@ def restore(
     if has_changes:
         _hint_undo_of_restore(result, dry_run)
     if has_changes and dry_run and not options().json:
-        pinned = [("to", result["to_revision"]), ("unchanged-since", result["revision"])]
+        pinned = [("to", result["to_revision"]), ("unchanged-since", result["revision"]), ("force", force)]
         hint(f"To restore this and revert no later change: {command_line('kv restore', [prefix], pinned)}")
 
 
@@ -203,13 +202,14 @@ def _hint_writers(preview: Mapping[str, Any]) -> None:
         hint(f"    and {counted(unlisted, 'other writer')}")
 
 
-def _warn_of_same_second(prefix: str, at_ms: int, kept: Mapping[str, Any], is_dry_run: bool) -> None:
+def _warn_of_same_second(prefix: str, at_ms: int, kept: Mapping[str, Any], is_dry_run: bool, force: bool) -> None:
     warn(f"A restore to {time_of(at_ms)} keeps {counted(kept['count'], 'write')} of that very second:")
     for each in kept["writes"]:
         hint(printable(f"    {each['key']} at revision {each['revision']}, by {_writer(each)}"))
     if unlisted := kept["count"] - len(kept["writes"]):
         hint(f"    and {unlisted} more")
-    command = command_line("kv restore", [prefix], [("to", kept["revision_before"]), ("dry-run", is_dry_run)])
+    flags = [("to", kept["revision_before"]), ("dry-run", is_dry_run), ("force", force)]
+    command = command_line("kv restore", [prefix], flags)
     hint(f"To return to the revision before: {command}")
 
 
@@ -242,21 +242,19 @@ def _show_reversal(result: Mapping[str, Any]) -> None:
 @KEY
 @click.option("--prefix", is_flag=True, help="Purge all keys that begin with KEY.")
 @click.option("--dry-run", is_flag=True, help="List the values that would be erased.")
+@click.option("--force", is_flag=True, help="Accept an empty prefix, and a KEY under which nothing is retained.")
 @REQUEST_ID
-def purge(name: str, prefix: bool, dry_run: bool, request_id: str | None) -> None:
+def purge(name: str, prefix: bool, dry_run: bool, force: bool, request_id: str | None) -> None:
     """Erase the earlier values of KEY, such as a password that was written by mistake.
 
     Only the current value stays, so write the last good one again first. This cannot be undone.
 
     Example: artemis kv purge config/orders/password --dry-run
     """
-    if prefix and not name:  # an unset shell variable must not purge everything
-        raise CommandError("the prefix must not be empty", EXIT_USAGE)
-    selection = {"prefix" if prefix else "key": name}
+    selection: dict[str, Any] = {"prefix" if prefix else "key": name, "force": force}
     if dry_run:
         need_leader()
         result = read("keys/preview-purge", **selection)
-        _require_match(name, result)
         rows = [(each["key"], each["revision"], each["size"], _YES_NO[each["readable"]]) for each in result["values"]]
         summary = f"would purge {counted(result['purged'], 'earlier value')} of {printable(name)}"
         show(result, [*table(("KEY", "REVISION", "BYTES", "READABLE"), *rows), summary])
@@ -266,16 +264,8 @@ def purge(name: str, prefix: bool, dry_run: bool, request_id: str | None) -> Non
             hint("To keep a readable one, first make it current: artemis kv put KEY --from-revision REVISION")
     else:
         result = dict(write("keys/purge", selection, request_id).content)
-        _require_match(name, result)
         show(result, [f"purged {counted(result['purged'], 'earlier value')} of {printable(name)}"])
     if result["exists"]:
         hint("The current value stays. To erase it too, delete the key and purge it again.")
     if result["purged"] and not dry_run:
         hint("Earlier backups and the members' data directories still contain the bytes. Change a leaked secret.")
-
-
-def _require_match(name: str, purge_result: Mapping[str, Any]) -> None:
-    """Fail if a purge has found no key, because the secret that it was meant for is then still readable."""
-    if not (purge_result["purged"] or purge_result["exists"]):
-        advice = "check its spelling; a folder requires --prefix"
-        raise CommandError(f"nothing is retained under {name!r}: {advice}", code="not-found")

@@ -10,19 +10,25 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from artemis.api.common.endpoints import address_of, endpoint_of
 from artemis.api.common.times import exact_duration
-from artemis.api.programs.cli.api_client import REQUEST_ID, need_leader, read, servers, write
+from artemis.api.programs.cli.api_client import REQUEST_ID, read, servers, write
 from artemis.api.programs.cli.commands.checks import check_fields, check_options
 from artemis.api.programs.cli.commands.completion import instance_names, service_names
 from artemis.api.programs.cli.commands.services import fail_not_found
 from artemis.api.programs.cli.options import CliCommand, combine, seconds, single_option
-from artemis.api.programs.cli.output import EXIT_FORBIDDEN, EXIT_NO, CommandError, printable, show, time_of, warn
-from artemis.api.programs.cli.permissions import is_denied
-from artemis.api.programs.cli.removals import instance_notice, read_definitions, registration_notice
+from artemis.api.programs.cli.output import (
+    EXIT_FORBIDDEN,
+    CommandError,
+    printable,
+    show,
+    time_of,
+    to_command_error,
+    warn,
+)
+from artemis.api.programs.cli.removals import instance_notice, read_permanent, registration_notice
 from artemis.api.programs.repeatable_options import repeatable_option
 from artemis.errors import ArtemisError, InvalidInput
-from artemis.model import Instance, canonical
+from artemis.model import canonical
 
 if TYPE_CHECKING:
     from artemis.client import Reply
@@ -93,7 +99,11 @@ def _metadata(pairs: Sequence[str], tags: Sequence[str]) -> dict[str, str]:
 @instance_options
 @click.option("--ttl", metavar="TIME", type=seconds, default="24h", show_default=True, help="Lease TTL.")
 @click.option("--permanent", is_flag=True, help="Keep the instance until it is unregistered, instead of for --ttl.")
-@click.option("--force", is_flag=True, help="Replace an instance that has the same default id, but another address.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Replace a permanent instance with a lease, or an instance that has the same default id but another address.",
+)
 @check_options
 @REQUEST_ID
 def register(
@@ -113,8 +123,7 @@ def register(
     checks = check_fields(given, fields["url"])
     entry = {**fields, **lease, **({"checks": checks} if checks else {})}
     with registration_notice(service, fields["instance_id"], fields["region_id"]) as notice:
-        reply = _write(entry, request_id) if instance or force else _write_unless_taken(entry, request_id)
-        _raise_if_rejected(reply.content)
+        reply = _register(entry, request_id, default_id=not instance, force=force)
     how_long = "permanently" if permanent else f"for {exact_duration(round(ttl * 1000))}"
     text = f"registered {fields['instance_id']} of {service} {how_long} (revision {reply.revision})"
     show({"instance": fields, "revision": reply.revision}, [text])
@@ -123,59 +132,20 @@ def register(
     notice.report_if_defined()
 
 
-def _write(entry: Mapping[str, Any], request_id: str | None) -> Reply:
-    return write("registry/register", {"instances": [entry]}, request_id)
+def _register(entry: Mapping[str, Any], request_id: str | None, *, default_id: bool, force: bool) -> Reply:
+    from artemis.client import Refused
 
-
-def _write_unless_taken(entry: Mapping[str, Any], request_id: str | None) -> Reply:
-    """Register an instance. Raises ``CommandError`` if one at another address has its id."""
-    is_registered = False
-    with suppress(ArtemisError):  # the write reports the cause
-        is_registered = not is_denied("read", entry["service_id"]) and _is_registered(entry)
-    # The condition covers commands that run at the same time, and a read that has failed.
-    if_absent = {**entry, "expected_revision": 0}
     try:
-        reply = _write(entry if is_registered else if_absent, request_id)
+        return write("instances/register", {"instance": entry, "default_id": default_id, "force": force}, request_id)
+    except Refused as exc:
+        if exc.code == "http-409":
+            raise CommandError(to_command_error(exc).message, code="conflict") from exc
+        raise
     except InvalidInput as exc:
-        if exc.field != "x-artemis-request-id":
-            raise
-        # This is a retry, and the first attempt may have found the other state. Only the same request gets its outcome.
-        reply = _write(if_absent if is_registered else entry, request_id)
-    if any(each.get("error_code") == "condition-failed" for each in reply.content.get("failed_instances", ())):
-        _is_registered(entry)
-        reply = _write(entry, None)  # the request id now stands for the failed condition
-    return reply
-
-
-def _is_registered(entry: Mapping[str, Any]) -> bool:
-    """Whether an instance has the id of ``entry``. Raises ``CommandError`` if that one is at another address."""
-    for row in read("instances", service=entry["service_id"], instance=entry["instance_id"])["instances"]:
-        if canonical(row.get("region_id")) != canonical(entry["region_id"]):
-            continue
-        if _addresses(row) != _addresses(entry):
-            # A whole URL is not shown, because it may hold a secret.
-            known = " and ".join(sorted(_addresses(row) - {row.get("url")})) or "another URL"
-            raise CommandError(
-                printable(f"the instance at {known} has the same default id, {entry['instance_id']};")
-                + " nothing was changed. To keep both, name an INSTANCE. To replace it, use --force",
-                code="conflict",
-            )
-        return True
-    return False
-
-
-def _addresses(fields: Mapping[str, Any]) -> set[str]:
-    """Each ``host:port`` at which callers reach an instance: some use its IP and port, and others its URL.
-
-    A URL without a host, such as that of a Unix socket, counts as a whole.
-    """
-    url = fields.get("url") or ""
-    by_url = Instance(service_id="", instance_id="", url=url)
-    by_ip = by_url.replace(ip=fields.get("ip"), port=fields.get("port") or 0)
-    found = set()
-    for endpoint in map(endpoint_of, (by_url, by_ip)):
-        found.add(url if endpoint is None else address_of(endpoint[0].lower(), endpoint[2]).removesuffix(":0"))
-    return found - {""}
+        # The cluster's settings limit TTLs and the targets of checks, so the command line itself is not wrong.
+        if exc.field.startswith("instance."):
+            raise CommandError(exc.message, code="bad-request") from exc
+        raise
 
 
 @click.command(cls=CliCommand, short_help="Remove an instance.")
@@ -191,64 +161,44 @@ def unregister(service: str, instance: str, region: str | None, request_id: str 
 
     Example: artemis unregister database db-1
     """
-    need_leader()
-    rows = read("instances", service=service, instance=instance)["instances"]
-    is_gone = not rows
-    if is_gone:
-        rows = _lost_last(service, instance)
-    if not rows:
-        fail_not_found(service, instance)
-    if region is not None:
-        regions = ", ".join(repr(row.get("region_id", "")) for row in rows)
-        rows = [row for row in rows if canonical(row.get("region_id")) == canonical(region)]
-        if not rows:
-            raise CommandError(f"{instance!r} is not in the region {region!r}, but in {regions}", code="not-found")
-    keys = [{"region_id": "", **{name: row[name] for name in _KEY if name in row}} for row in rows]
-    permanent = [row for row in rows if row.get("permanent")]
-    definitions = read_definitions("instances", service) if permanent else []
-    with instance_notice(service, instance, permanent, definitions):
-        reply = write("registry/unregister", {"instance_keys": keys}, request_id)
-    # Each instance succeeds or fails by itself, so a refusal must not hide the removal of the others.
-    refused = [_identity(each) for each in reply.content.get("failed_instance_keys", ())]
-    if lost := [row for row in permanent if _identity(row) not in refused]:
-        notice = instance_notice(service, instance, lost, definitions)
+    rows, definitions = read_permanent(service, instance, region)
+    with instance_notice(service, instance, rows, definitions):
+        reply = _unregister(service, instance, region, request_id)
+    removed, refused = reply.content["removed"], reply.content["refused"]
+
+    regions = {canonical(each["region_id"]) for each in removed}
+    rows = [row for row in rows if canonical(row.get("region_id")) in regions]
+    if rows or any(each["permanent"] for each in removed):
+        notice = instance_notice(service, instance, rows, definitions)
         click.get_current_context().call_on_close(notice.report)  # below the command's own output
-    removed = [key for key in keys if _identity(key) not in refused]
-    if len(keys) == 1:
-        names = [f"{instance} of {service}" for _ in removed]
+
+    if len(removed) + len(refused) <= 1:
+        names = [f"{instance} of {service}"]
     else:
-        names = [f"{key['instance_id']} of {service} in the region {key['region_id']!r}" for key in removed]
+        names = [f"{each['instance_id']} of {service} in the region {each['region_id']!r}" for each in removed]
     lines = [printable(f"unregistered {name} (revision {reply.revision})") for name in names]
-    if refused and removed:
-        show({"instance_keys": removed, "revision": reply.revision}, lines)
-    _raise_if_rejected(reply.content)
-    renewals = [row["renewed_at"] for row in rows if not is_gone and row["renewed_at"] > row["registered_at"]]
-    if renewed_at := max(renewals, default=0):
+    if renewed_at := max((each.get("renewed_at", 0) for each in removed), default=0):
         lines.append(f"It renewed its lease at {time_of(renewed_at)}. If it is still running, it will register again.")
+    keys = [{name: each[name] for name in _KEY} for each in removed]
     show({"instance_keys": keys, "revision": reply.revision}, lines)
+    if refused:  # after the output, because a refusal in one region must not hide the removal in the others
+        raise CommandError(refused[0]["message"], EXIT_FORBIDDEN, "no-permission")
     with suppress(ArtemisError):  # the instance is removed, so the command has succeeded
         counts = read("services", text=service, limit=1000)["services"]
         left = sum(row["up"] for row in counts if canonical(row["service_id"]) == canonical(service))
-        if not left and any(row.get("available") for row in rows):
+        if not left and any(each["available"] for each in removed):
             warn(f"This leaves {service} without an available instance.")
 
 
-def _lost_last(service: str, instance: str) -> list[Mapping[str, Any]]:
-    """Return the service's row in ``lost-services``, if ``instance`` was the last instance that it lost.
+def _unregister(service: str, instance: str, region: str | None, request_id: str | None) -> Reply:
+    from artemis.client import Refused
 
-    Unregistering that instance, although it is already gone, dismisses the report of the loss.
-    """
-    rows = read("lost-services", text=service, limit=1000)["services"]
-    return [row for row in rows if (row["service_id"], row["instance_id"]) == (canonical(service), canonical(instance))]
-
-
-def _identity(key: Mapping[str, Any]) -> list[str]:
-    return [canonical(key.get(name)) for name in _KEY]
-
-
-def _raise_if_rejected(response: Mapping[str, Any]) -> None:
-    """Raise ``CommandError`` if the response lists a rejected instance."""
-    for failed in [*response.get("failed_instances", ()), *response.get("failed_instance_keys", ())]:
-        code = failed.get("error_code", "refused")
-        exit_code = EXIT_FORBIDDEN if code == "no-permission" else EXIT_NO
-        raise CommandError(failed.get("error_message", "the registry refused it"), exit_code, code)
+    body = {"service_id": service, "instance_id": instance, "region_id": region}
+    try:
+        return write("instances/unregister", body, request_id)
+    except Refused as exc:
+        if exc.reason_code == "not-registered":
+            fail_not_found(service, instance)
+        if exc.reason_code == "other-region":
+            raise CommandError(exc.detail, code="not-found") from exc
+        raise

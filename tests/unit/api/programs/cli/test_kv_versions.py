@@ -81,13 +81,14 @@ def test_a_refused_undo_and_its_dry_run_name_the_same_cause(site, cause):
 )
 def test_a_deletion_and_its_dry_run_say_truly_whether_it_can_be_undone(site, monkeypatch, count, budget, cause):
     monkeypatch.setattr(key_versions, "UNDO_KEYS_MAX", 3)
-    monkeypatch.setattr("artemis.api.service.keys.versions.UNDO_KEYS_MAX", 3)
     configure(site, SetKeyVersions(KeyVersionSettings(key_versions_bytes=budget)))
     revision = put(site, *(f"k/{number}" for number in range(count)), value=bytes(1_000)) + 1
-    assert ("could not be undone" in site.run("kv delete --prefix k/ --dry-run")) == bool(cause)
+    assert ("could not be undone" in site.run("kv delete --prefix k/ --dry-run --force")) == bool(cause)
     said = {None: "To undo", "too large": "cannot be undone: it has over", "off": "cannot be undone: versions require"}
     if cause == "too large":
-        assert "--force" in site.refused("kv delete --prefix k/ --quiet", 1)
+        assert "--force" in site.run("kv delete --prefix k/ --quiet", 1)
+        assert len(site.keys()) == count
+        assert "--force" in site.refused("kv delete --prefix k/ --dry-run", 1)
     assert said[cause] in site.run("kv delete --prefix k/" + (" --force" if cause == "too large" else ""))
     assert (cause or "restored 3 keys") in site.run(f"kv undo {revision}", 1 if cause else 0)
 
@@ -131,7 +132,7 @@ def test_keys_of_sessions_variables_and_receipts_have_no_versions(site, monkeypa
     site.run("apply -f team")
     put(site, "k/owned", value=b"hunter2", session=site.post("sessions/create")["session"]["id"])
     revision = put(site, "_bridge/1", value=b"hunter2")
-    assert site.post("keys/delete", prefix="")["undoable"] == "some"
+    assert site.post("keys/delete", prefix="", force=True)["undoable"] == "some"
     for key, cause in ("k/secret", "variables"), ("k/owned", "sessions"), ("_bridge/1", "receipts"):
         assert cause in site.run(f"kv get {key} --revision {revision}", 1)
     versions = [each for versions in site.node.registry.key_versions.table.by_key.values() for each in versions]
@@ -189,7 +190,7 @@ def test_a_large_import_names_its_revisions_and_a_folder_is_purged_only_as_a_pre
     for revision in site.run("kv import keys.json").partition(":")[2].split():
         site.run(f"kv undo {revision}")
     assert site.keys() == {}
-    assert "a folder requires --prefix" in site.run("kv purge k/", 1)
+    assert "purge a folder as a prefix" in site.run("kv purge k/", 1)
     monkeypatch.setattr(key_versions, "PURGE_VERSIONS_MAX", 299)
     assert "purge longer prefixes" in site.run("kv purge k/ --prefix", 2)
     monkeypatch.setattr(key_versions, "PURGE_VERSIONS_MAX", 300)

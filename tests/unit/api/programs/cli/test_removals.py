@@ -149,7 +149,8 @@ def test_the_definition_restores_a_generated_instance(site, seed):
     names = shlex.join(
         (f"--region={fields.get('region_id', 'lab')}", "--", fields["service_id"], fields["instance_id"])
     )
-    for command in ("unregister", "register --url tcp://127.0.0.1:1", "register --url tcp://127.0.0.1:1 --permanent"):
+    register = "register --url tcp://127.0.0.1:1"
+    for command in ("unregister", f"{register} --force", f"{register} --permanent"):
         printed = assert_restores(site, f"{command} {names}")
         assert all(line.isprintable() for line in printed.split("\n"))
 
@@ -185,7 +186,7 @@ DELETIONS = {
     "token delete shop2": "the token shop2",
 }
 REPLACEMENTS = (
-    f"{DB} --zone z",
+    f"{DB} --zone z --force",
     "failover set db --to ap",
     "issuer add corp --url urn:test --jwks-file jwks --audience a --name-claim email --force",
     "token create shop --right read --certificate --force",
@@ -222,8 +223,8 @@ def test_a_log_gets_only_the_name_and_nothing_is_read_for_it(full):
         assert in_log(full, line).endswith(f"This removed {what}.\n")
     assert "/api/apply/definitions" not in paths
     paths.clear()
-    assert in_log(full, "register db db-10 --url tcp://127.0.0.1:2") == ""
-    assert paths == ["/api/registry/register"]
+    assert in_log(full, "register db db-10 --url tcp://127.0.0.1:2 --force") == ""
+    assert paths == ["/api/instances/register"]
 
 
 @pytest.mark.slow
