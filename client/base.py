@@ -156,11 +156,12 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
         """Describe an instance on this machine, with the defaults of ``artemis run``. This registers nothing.
 
         ``fields`` are those of ``Instance``. By default, ``ip`` is the address from which this machine reaches the
-        cluster, ``url`` is ``http://IP:PORT/``, and ``instance_id`` is ``HOSTNAME-PORT``. Region and zone come from
-        ``ARTEMIS_REGION`` and ``ARTEMIS_ZONE``. A process without a port or URL is called ``HOSTNAME-PID``.
+        cluster, ``url`` is ``http://IP:PORT/``, and ``instance_id`` is ``HOSTNAME-PORT``. If you give ``ip`` or
+        ``url``, the id is ``HOSTNAME-ADDRESS-PORT``. Region and zone come from ``ARTEMIS_REGION`` and ``ARTEMIS_ZONE``.
 
-        Such processes have the URL ``process://IP/``, and a pull-out of ``HOSTNAME`` covers all of them. Servers with
-        the same host name and port need explicit instance ids.
+        A process without a port or URL is called ``HOSTNAME-PID``. Such processes have the URL ``process://IP/``, and a
+        pull-out of ``HOSTNAME`` covers all of them. Servers with the same host name and port need ``ip``, ``url`` or
+        explicit instance ids.
 
         Raises ``InvalidInput``.
         """

@@ -7,9 +7,10 @@ import re
 import socket
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from ipaddress import ip_address
+from ipaddress import IPv6Address, ip_address
 from typing import Any
 from urllib.parse import urlsplit
+from zlib import crc32
 
 import msgspec
 
@@ -21,6 +22,12 @@ from artemis.model import Instance
 
 PORT_MAX = 65_535
 _FIELD_TYPES = {field.name: field.type for field in msgspec.structs.fields(Instance)}
+_DEFAULT_PORTS = {"http": 80, "https": 443}
+_URL = re.compile(
+    r"([a-z][a-z0-9+.-]*)://(?:[^/?#]*@)?(?:\[([^]/?#@]*)\]|([^]\[:/?#@]*))(?::([0-9]{0,5}))?(?:[/?#].*)?", re.I | re.S
+)
+_LABEL = r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?"
+_HOST_NAME = re.compile(rf"(?=.{{1,253}}\Z)(?:{_LABEL}\.)*(?![0-9]+\Z){_LABEL}", re.I | re.A)
 
 
 def local_instance(nodes: Sequence[str], service_id: str, fields: Mapping[str, Any]) -> Instance:
@@ -52,18 +59,49 @@ def local_instance(nodes: Sequence[str], service_id: str, fields: Mapping[str, A
     defaults = {
         "region_id": None if "region_id" in given else read_variable("ARTEMIS_REGION"),
         "zone_id": None if "zone_id" in given else read_variable("ARTEMIS_ZONE"),
-        "instance_id": f"{host_name}-{port}" if has_address else host_name,
+        "instance_id": port_id(port) if has_address else host_name,
         "url": f"{given.get('protocol', 'http')}://{host}:{port}/"
         if has_address
         else f"process://{host or host_name}/",
         "status": "up",
     }
     instance = Instance(**{**defaults, **given, "ip": ip, "port": port})
-    if has_address or "instance_id" in given:
+    if "instance_id" in given:
         return instance
+    if has_address:
+        return instance.replace(instance_id=_address_id(instance)) if given.get("ip") or url else instance
     # Without a port, the processes of one machine would share an id, so add the process id. Pulling out (draining) the
     # instance id ``host_name`` still covers all of them.
     return worker_instance(instance, os.getpid())
+
+
+def port_id(port: int) -> str:
+    """The default id of a server whose address the user has not given. It stays the same if that address changes."""
+    return f"{socket.gethostname()}-{port}"
+
+
+def _address_id(instance: Instance) -> str:
+    """The default id for a given address. One machine may run programs at several addresses with the same port.
+
+    Pull-outs name these ids, so the same address must give the same id in every release.
+    """
+    url = _URL.fullmatch(instance.url or "")
+    scheme, bracketed, named, url_port = url.groups("") if url else ("", "", "", "")
+    host = _host(instance.ip or "") or _host(bracketed or named)
+    if host is None:  # such as a Unix socket. The URL may contain a password, so it is not shown
+        return f"{socket.gethostname()}-{crc32(os.fsencode(instance.url or '')):08x}-{instance.port}"
+    port = instance.port or int(url_port or _DEFAULT_PORTS.get(scheme.lower(), 0))
+    return f"{socket.gethostname()}-{host}-{port}"
+
+
+def _host(text: str) -> str | None:
+    """An IP address in its usual spelling, or a host name without a final dot. None for any other text."""
+    text = text.strip().removesuffix(".")
+    try:
+        address = ip_address(text)
+    except ValueError:
+        return text if _HOST_NAME.fullmatch(text) else None
+    return None if isinstance(address, IPv6Address) and address.scope_id else str(address)
 
 
 def _checked(fields: Mapping[str, Any]) -> dict[str, Any]:

@@ -47,7 +47,9 @@ class ProcessClaim:
     def to_serve(cls, instance: Instance) -> ProcessClaim:
         """Return the claim shared by the processes that serve ``instance``. The last holder unregisters the
         instance."""
-        return cls((instance.key, instance.url), file_subject=instance.key)
+        # With the URL, because a server at another address does not keep this one listed, even with the same id.
+        subject = instance.key, instance.url
+        return cls(subject, file_subject=subject)
 
     def hold(self) -> None:
         """Make the claim for this process, but not for its children. A second call does nothing."""

@@ -29,7 +29,8 @@ from artemis.client.adapters.ports import CHECK_INTERVAL_S, Port, is_local_ip, l
 from artemis.client.adapters.server_internals import GUNICORN_ARBITER, has_internals, has_path
 from artemis.client.adapters.serving import POLL_S, WARN_AFTER_S, AcceptProbe, Address, ServerOptions, remove_if_last
 from artemis.client.adapters.targets import with_target
-from artemis.client.registration.registrations import Registration
+from artemis.client.local_instances import port_id
+from artemis.client.registration.registrations import Registration, bind_to_address
 from artemis.client.runtime.blocking import run_sync
 from artemis.client.sync import ArtemisClient
 from artemis.errors import ArtemisError, InvalidInput
@@ -88,6 +89,7 @@ class Hook:
                 fields.setdefault("protocol", "https")
             if "ip" not in fields:
                 fields["ip"] = _reachable_ip(address[0], client.local_instance(self.service_id).ip)
+                fields.setdefault("instance_id", port_id(address[1]))  # only the user's own ``ip`` is part of the id
         return client.local_instance(self.service_id, **fields)
 
     def port(self, instance: Instance, address: Address) -> Port:
@@ -189,6 +191,7 @@ class _BasicMaster:
     def install(self) -> None:
         options = self._options
         self._registration = self._client.register(self._instance, options.ttl_ms, checks=options.checks, wait=False)
+        bind_to_address(self._registration)
         self._registration.wait(FIRST_REGISTRATION_S)
         self._extend_configuration()
         # A reload replaces the configuration, including all server hooks, and then forks new workers.
@@ -390,6 +393,7 @@ class _Master:
         options = self._hook.options
         self._claim.hold()
         self._registration = self._client.register(instance, options.ttl_ms, checks=options.checks, wait=False)
+        bind_to_address(self._registration)
         self._must_register = False
         self._warn_at = -math.inf
         self._arbiter.log.info("Registering with Artemis as %s of %s", instance.instance_id, instance.service_id)

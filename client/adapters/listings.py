@@ -15,7 +15,7 @@ from artemis.client.adapters.claims import ProcessClaim
 from artemis.client.adapters.serving import ServerOptions, remove_if_last, remove_instances
 from artemis.client.adapters.supervisor import Supervisor
 from artemis.client.aio import AsyncArtemisClient
-from artemis.client.registration.registrations import AsyncRegistration
+from artemis.client.registration.registrations import AsyncRegistration, bind_to_address
 from artemis.errors import ArtemisError, Unavailable
 from artemis.model import Instance
 
@@ -52,6 +52,7 @@ class Listing:
         except ArtemisError as exc:
             logger.warning("%r cannot be registered: %s", self.instance.instance_id, exc)
             return
+        bind_to_address(self.registration)
         self.is_listed = True
         if supervisor is not None:
             await self.registration.wait(REGISTRATION_WAIT_S)

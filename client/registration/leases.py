@@ -45,6 +45,7 @@ BatchKind = Literal["unregister", "register", "renew"]
 BATCH_INSTANCES_MAX = 500
 """Instances per heartbeat request, which keeps it near 200 kB. Nodes may accept fewer."""
 BEAT_HEADER = "x-artemis-beat"
+_TAKEN = "another registration has taken its place; "
 
 
 @dataclass(eq=False, kw_only=True, slots=True)
@@ -67,7 +68,10 @@ class Lease:
     conditional: bool = False
     """Registered with a precondition. Such a lease is never registered again after it is lost."""
     shared: bool = False
-    """Registered with ``shared=True``: renewals are unconditional, and it is never unregistered."""
+    """Registered with ``shared=True``: it renews whichever registration exists, and is never unregistered."""
+    is_bound_to_address: bool = False
+    """Set by the server adapters (``bind_to_address``). The lease renews only a registration at its own address, and
+    outlasts one at another address."""
     workers: WorkerDetector | None = None
     """Detects *workers*: other processes that register this instance at the same address, without ``shared=True``. None
     unless there may be such a process."""
@@ -104,6 +108,11 @@ class Lease:
     def ttl_s(self) -> float:
         return self.ttl_ms / 1000
 
+    def note_worker(self) -> None:
+        """Begin to watch for other workers, to know at the end whether to unregister. A shared lease never does."""
+        if not self.shared:
+            self.workers = WorkerDetector()
+
     def backoff_s_max(self, now: float) -> float:
         """The longest backoff, including ``Retry-After``, that leaves time for several more attempts."""
         return min(self.ttl_s / 6, max(self.ttl_s / 24, (self.lost_at - now) / 4))
@@ -111,7 +120,9 @@ class Lease:
     @property
     def expected(self) -> Precondition:
         """The precondition that keeps renewals and unregistration from affecting another owner's registration."""
-        return UNCONDITIONAL if self.shared or self.version is None else Precondition(epoch=self.version.epoch)
+        if self.version is None or (self.shared and not self.is_bound_to_address):
+            return UNCONDITIONAL
+        return Precondition(epoch=self.version.epoch)
 
 
 @dataclass(frozen=True, slots=True)
@@ -314,10 +325,15 @@ class HeartbeatScheduler:
                 events += self._acknowledged(lease, batch, began_at, jitter)
             elif lease in of_workers:
                 self._join(lease, of_workers[lease], now)
+            elif failure.is_replaced and lease.is_bound_to_address:
+                # Further renewals fail their condition and change nothing. They tell when the other instance is gone.
+                lease.must_register = False
+                lease.due_at = now + lease.ttl_s / 3 * jitter
+                events += self._mark_lost_if_active(lease, f"{_TAKEN}{failure.message}")
             elif failure.is_replaced or (lease.conditional and failure.is_gone):
                 lease.due_at = math.inf
                 lease.is_abandoned = True
-                taken = "another registration has taken its place; " if failure.is_replaced else ""
+                taken = _TAKEN if failure.is_replaced else ""
                 events += self._mark_lost_if_active(lease, taken + failure.message)
             elif failure.is_gone and batch.kind == "renew":
                 lease.must_register = True
@@ -381,7 +397,7 @@ class HeartbeatScheduler:
     def _join(self, lease: Lease, stored: StoredRegistration, now: float) -> None:
         """Renew another worker's registration from now on, or replace it if its TTL is too short for our heartbeats."""
         lease.version = stored.version
-        lease.workers = WorkerDetector()
+        lease.note_worker()
         lease.must_register = stored.lease_ttl_ms < lease.ttl_ms
         lease.due_at = now
 

@@ -83,7 +83,7 @@ class Registrar:
         superseded: dict[Lease, FailedInstance] = {}
         for lease, stored in (await self._try_read_stored(occupied, (self._clock() + deadline) / 2)).items():
             if stored.has_address_of(lease.instance):
-                lease.workers = WorkerDetector()
+                lease.note_worker()
             elif lease.was_registered:
                 superseded[lease] = occupied[lease]
         # Accepted leases are sent again too: the response to a partly rejected request has no versions.
@@ -113,7 +113,7 @@ class Registrar:
 
     def _first_condition(self, lease: Lease) -> Precondition:
         """The condition that holds unless another process has registered the instance of ``lease``."""
-        if lease.shared:
+        if lease.shared and not (lease.is_bound_to_address and lease.was_registered):
             return UNCONDITIONAL
         with self._runtime.lock:
             own = self._scheduler.predecessor(lease)

@@ -126,6 +126,15 @@ class Registration(RegistrationView):
         return run_sync(AsyncRegistration.wait(cast(AsyncRegistration, self), timeout_s))
 
 
+def bind_to_address(registration: RegistrationView) -> None:
+    """Make ``registration`` that of a server, which should be listed at its own address for as long as it serves.
+
+    It never renews an instance with its id at another address, even if it is shared. Nor does it replace that instance
+    in turn, or the two would keep evicting each other. It waits until that one is gone, and registers again.
+    """
+    registration._lease.is_bound_to_address = True
+
+
 def note_crash(registration: RegistrationView, crash: str) -> None:
     """Make the client of ``registration`` report an exit status or a signal's name when it unregisters instances."""
     registration._keeper.note_crash(crash)

@@ -315,6 +315,18 @@ def test_gunicorn_stays_listed_through_an_upgrade_with_sigusr2(site):
         assert site.listed() == []
 
 
+def test_a_replaced_gunicorn_is_listed_again_once_its_namesake_is_gone(site):
+    with site.gunicorn(FLASK, arguments="ttl_ms=3_000"):
+        site.until_listed()
+        (own,) = site.client.lookup(site.service).instances
+        namesake = site.client.register(own.replace(ip="127.0.0.2", url="http://127.0.0.2:1/"), 3_000)
+        registered_at = namesake.last_renewed
+        until(lambda: namesake.last_renewed > registered_at + 2)  # the server has tried to renew meanwhile
+        assert site.listed() == [(own.instance_id, "http://127.0.0.2:1/")]
+        namesake.unregister()
+        site.until_listed()
+
+
 def test_gunicorn_with_tls_has_an_https_url(site):
     authority = trustme.CA()
     authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(site.directory / "server.pem")

@@ -116,7 +116,11 @@ def register(
 
     Example: artemis register database db-1 --url postgres://10.0.0.9:5432/ --permanent --check tcp
     """
+    from artemis.client.local_instances import port_id
+
     fields = instance_fields(service, instance, given)
+    if not instance:  # without the address, unlike the id of a program that registers itself
+        fields["instance_id"] = port_id(fields["port"])
     if permanent and click.get_current_context().get_parameter_source("ttl") != ParameterSource.DEFAULT:
         raise click.UsageError("--permanent cannot be combined with --ttl")
     lease = {"permanent": True} if permanent else {"lease_ttl_ms": round(ttl * 1000)}

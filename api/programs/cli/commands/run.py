@@ -6,15 +6,11 @@ passed on. A registry outage neither stops nor delays it, unless it runs as the 
 
 from __future__ import annotations
 
-import os
-import socket
 from typing import Any
 from urllib.parse import urlsplit
-from zlib import crc32
 
 import click
 
-from artemis.api.common.endpoints import endpoint_of
 from artemis.api.programs.cli.api_client import connect, servers, warn_of_expiry
 from artemis.api.programs.cli.commands.checks import check_fields, check_options
 from artemis.api.programs.cli.commands.completion import service_names
@@ -121,8 +117,6 @@ def run(
     ttl_ms = round(ttl * 1000)
     described = Instance(**fields)
     is_ip_detected = not given["ip"] and given["url"] is None
-    if not instance and has_address and not is_ip_detected:
-        described = described.replace(instance_id=_id_with_address(described))
     port = program_port(described, listen_port, servers(), is_ip_detected=is_ip_detected)
 
     def announce() -> None:
@@ -149,16 +143,6 @@ def run(
                 )
                 code = process.wait(readiness)
         return signals.finish(code)
-
-
-def _id_with_address(instance: Instance) -> str:
-    """The default id for a given address. One machine may run programs at several addresses with the same port."""
-    endpoint = endpoint_of(instance)
-    if endpoint is None:  # such as a Unix socket. The URL may contain a password, so it is not shown
-        address, port = f"{crc32(os.fsencode(instance.url or '')):08x}", instance.port
-    else:
-        address, _, port, _ = endpoint
-    return f"{socket.gethostname()}-{address}-{port}"
 
 
 def _require_published_port(port: int | None, url: str | None) -> None:
