@@ -132,8 +132,8 @@ class History:
 
     def purge(self):
         key = self.key()
-        announced = self.send("GET", f"/api/keys/preview-purge?key={key}")
-        assert self.send("POST", "/api/keys/purge", {"key": key})["purged"] == len(announced["values"])
+        announced = self.send("GET", f"/api/keys/preview-purge?key={key}&force=true")
+        assert self.send("POST", "/api/keys/purge", {"key": key, "force": True})["purged"] == len(announced["values"])
         self.purged[key] = self.registry.revision
 
     def play(self, count):
