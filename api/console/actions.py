@@ -179,11 +179,8 @@ async def perform_action(api: ApiClient, action: str, form: Form) -> str | FormR
         await api.write("members/change", {"id": form.get("member", ""), "change": "lead"})
         return build_url("members", done=action)
     if action == "unregister":
-        if (instance := preview.fields["instance"]) is None:
-            raise ConsoleError(HTTPStatus.NOT_FOUND, "The instance is not registered.")
-        names = ("region_id", "zone_id", "service_id", "instance_id")
-        key = {name: instance.get(name, "") for name in names}
-        result = await api.write("registry/unregister", {"instance_keys": [key]})
+        names = {f"{name}_id": form.get(name, "") for name in ("service", "instance", "region")}
+        result = await api.write("instances/unregister", names)
     else:
         result = await api.write(action, _rule_request(form) if action == "release" else _traffic_request(action, form))
     codes = {warning["code"] for warning in result.content.get("warnings", ())}

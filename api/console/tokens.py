@@ -12,7 +12,7 @@ from http import HTTPStatus
 
 from starlette.datastructures import QueryParams
 
-from artemis.api.common.access.prefixes import SEPARATORS, looks_like_pattern, parse_prefix
+from artemis.api.common.access.prefixes import SEPARATORS, parse_prefix
 from artemis.api.config.addresses import NAME, NAME_RULE
 from artemis.api.console.api_client import ApiClient, ConsoleError, Row
 from artemis.api.console.content import PAGE_ROWS, PageContent, build_url, command_line
@@ -26,8 +26,10 @@ from artemis.api.console.forms import (
     require_typed_name,
     required_field,
 )
+from artemis.common.overrides import without_advice
 
 PREFIX_FIELDS = ("services", "read_services", "read_keys", "write_keys", "locks")
+LITERAL_ADVICE = "Put each value on its own line. If you mean it literally, use artemis token create --force"
 
 
 async def tokens(api: ApiClient, query: QueryParams) -> PageContent:
@@ -51,15 +53,22 @@ async def new_token(api: ApiClient, _: Form) -> PageContent:
 
 async def _submit_new(api: ApiClient, form: Form) -> FormResponse:
     request = _token_request(form)
-    if (taken := (await _all_tokens(api)).get(request["id"])) is not None:
-        # The choice to replace names one token, not its name. So sending it again, as reloading the result does, cannot
-        # replace the token that it has created.
-        if form.get("replace") != _version_of(taken):
-            return FormResponse(HTTPStatus.CONFLICT, PageContent({"taken": taken["id"], "version": _version_of(taken)}))
-        request["force"] = True
+    # The choice to replace names one token, not its name. So sending it again, as reloading the result does, cannot
+    # replace the token that it has created.
+    version = _version_of((await _all_tokens(api)).get(request["id"]))
     is_own = request["id"] == api.admin_token_id()
-    created = (await api.write("tokens/create", request)).content
-    return FormResponse(HTTPStatus.OK, PageContent({"created": created, "is_own": is_own}))
+    try:
+        result = await api.write(
+            "tokens/create", {**request, "force": form.get("replace") == version, "literal": False}
+        )
+    except ConsoleError as error:
+        if error.reason_code == "name-in-use":
+            return FormResponse(HTTPStatus.CONFLICT, PageContent({"taken": request["id"], "version": version}))
+        if error.reason_code == "literal-value":
+            cause = without_advice(error.message, error.reason_code)
+            raise ConsoleError(error.status, f"{cause}. {LITERAL_ADVICE}.") from None
+        raise
+    return FormResponse(HTTPStatus.OK, PageContent({"created": result.content, "is_own": is_own}))
 
 
 def _version_of(token: Row | None) -> str:
@@ -93,10 +102,8 @@ def _parse_line(field: str, line: str) -> str:
         except ValueError as exc:
             raise ConsoleError(HTTPStatus.BAD_REQUEST, f"{field}: {exc}.") from None
     words = re.split(r"[\s;]+", line)
-    is_list_of_prefixes = len(words) > 1 and all(word.endswith(SEPARATORS) for word in words)
-    if is_list_of_prefixes or looks_like_pattern(value):
-        advice = "Put each value on its own line. If you mean it literally, use artemis token create --force"
-        raise ConsoleError(HTTPStatus.BAD_REQUEST, f"{field}: {line!r} looks like a list or a pattern. {advice}.")
+    if len(words) > 1 and all(word.endswith(SEPARATORS) for word in words):
+        raise ConsoleError(HTTPStatus.BAD_REQUEST, f"{field}: {line!r} looks like a list. {LITERAL_ADVICE}.")
     return value
 
 

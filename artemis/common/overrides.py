@@ -52,10 +52,14 @@ def with_advice(message: str, reason_code: ReasonCode | None, entrance: Entrance
     """
     if reason_code not in OVERRIDES:
         return message
-    override = OVERRIDES[reason_code]
-    for other in get_args(Entrance):
-        message = message.removesuffix(_advice(override, other))
-    return message.removesuffix(".") + _advice(override, entrance)
+    return without_advice(message, reason_code).removesuffix(".") + _advice(OVERRIDES[reason_code], entrance)
+
+
+def without_advice(message: str, reason_code: ReasonCode) -> str:
+    """Return the cause of a refusal by a guard, without any entrance's way to insist."""
+    for entrance in get_args(Entrance):
+        message = message.removesuffix(_advice(OVERRIDES[reason_code], entrance))
+    return message
 
 
 def _advice(override: Override, entrance: Entrance) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from base64 import b64decode, b64encode
 from collections.abc import Iterator
 from typing import Any
@@ -268,7 +269,7 @@ def test_a_pattern_is_refused_and_a_reload_never_replaces_a_secret(site: Site, a
     for label, text in (prefixes, "shop-, cart-"), (prefixes, "shop- cart-"), (names, "shop-*"):
         ann.get_by_label(label).fill(text)
         press(ann, "Create")
-        expect(ann.locator("#failure")).to_contain_text(f"'{text}' looks like a list or a pattern")
+        expect(ann.locator("#failure")).to_contain_text(re.compile(f"'{re.escape(text)}' .* a list"))
         expect(ann.get_by_label(label)).to_have_value(text)
         ann.get_by_label(label).clear()
     press(ann, "Create")
