@@ -50,7 +50,7 @@ def deletion(name, prefix, *, force=False, **fields):
     return Row(
         name=f"deletion of {name}",
         http=Post("keys/delete", {"prefix": prefix, "force": force}),
-        command=f"kv delete --prefix '{prefix}'" + " --force" * force,
+        command=f"kv delete --prefix {prefix}" + " --force" * force if prefix else None,  # see test_key_guards.py
         python=lambda client: client.keys.delete_prefix(prefix, force=force),
         then=None if "refusal" in fields else stored,
         **fields,
@@ -96,6 +96,15 @@ IRREVERSIBLE = {"refusal": "could not be undone", "reason_code": "irreversible"}
 NOTHING = {"refusal": "nothing is retained", "reason_code": "nothing-retained"}
 
 ROWS = [
+    Row(
+        name="write of an earlier value",
+        given=overwritten,
+        http=Post("keys/put", {"key": "app/a", "value": encoded("1")}),
+        command=f"kv put app/a --from-revision {FIRST}",
+        console=Form("key-version", {"key": "app/a", "revision": THIRD + 1}, {"restore": FIRST}),
+        then=stored,
+        expected=ALL,
+    ),
     Row(
         name="put of a key",
         given=three_keys,

@@ -14,6 +14,7 @@ from artemis.keys.model import DeleteKey, DeletePrefix, PutKey, WriteKeys
 from artemis.keys.versions import KeyVersionSettings, SetKeyVersions, WriteUndoableKeys
 from artemis.outcomes import Transacted
 from artemis.transactions import Transaction
+from tests.support import entrances
 from tests.support.entrances import Site
 from tests.support.replica import Replica
 
@@ -118,3 +119,11 @@ def test_exactly_the_deletions_of_prefixes_that_get_no_versions_are_refused(monk
         assert isinstance(guarded, Transacted) == has_versions, (budget, operations)
         verdicts.add(has_versions)
     assert verdicts == {True, False}
+
+
+@pytest.mark.parametrize("options", ["", "--force", "--force --dry-run"])
+def test_an_unset_variable_does_not_delete_all_keys_even_with_force(options, tmp_path):
+    site = entrances.Site(LOG_FORMAT, tmp_path)
+    site.post("keys/put", key="a", value="")
+    code, _, error = site.run(f"kv delete --prefix '' {options}")
+    assert (code, "must not be empty" in error, list(site.registry.keys.by_name)) == (2, True, ["a"])

@@ -137,7 +137,7 @@ def _value_error(problem: str) -> CommandError:
     "--prefix", is_flag=True, help="Delete all keys that begin with KEY. For example, pay also matches payroll/."
 )
 @click.option("--dry-run", is_flag=True, help="List the keys that would be deleted, or fail as the deletion would.")
-@click.option("--force", is_flag=True, help="Delete a prefix although it is empty, or too large to undo.")
+@click.option("--force", is_flag=True, help="Delete a prefix although it is too large to undo.")
 @_EXPECTED_REVISION
 @REQUEST_ID
 def delete(
@@ -149,6 +149,9 @@ def delete(
     """
     if prefix and expected_revision is not None:
         raise CommandError("--expected-revision applies to one key, and not with --prefix", EXIT_USAGE)
+    # An unset shell variable, in a script that has --force for large folders. The node would take that for consent.
+    if prefix and not name:
+        raise CommandError("the prefix must not be empty", EXIT_USAGE)
     # A prefix always goes with ``force``, so that a node which lacks the guard refuses the request.
     request = {"prefix": name, "force": force} if prefix else {"key": name}
     if dry_run:
