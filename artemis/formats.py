@@ -181,3 +181,5 @@ GUARDED_KEYS: Final = 14
 GUARDED_REGISTRATIONS: Final = 14
 """A transaction may require that an instance is not permanent, or not at another address (``IsNotPermanent``,
 ``HasNoOtherAddress``)."""
+GUARDED_BRING_BACKS: Final = 14
+"""A transaction may require that the pull-outs of a target have certain authors (``OperationsAre``)."""

@@ -12,7 +12,7 @@ from typing import Annotated, NamedTuple
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from artemis import formats
-from artemis.api.common.errors import NotFound, PermissionDenied, PreconditionFailed, StateConflict
+from artemis.api.common.errors import NotFound, PermissionDenied, PreconditionFailed, overridable
 from artemis.api.common.text import shown
 from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.read_limits import may_read
@@ -35,7 +35,6 @@ from artemis.api.service.writes.refusals import error_for
 from artemis.api.service.writes.retries import idempotency_key, is_first_attempt
 from artemis.catalog.commands import HasNoOtherAddress, InstanceIs, IsNotPermanent, Unregister
 from artemis.catalog.machines import addresses_of
-from artemis.common.overrides import with_advice
 from artemis.errors import ArtemisError, InvalidInput
 from artemis.model import Instance, InstanceKey, canonical, identity, key_of
 from artemis.outcomes import Aborted, Transacted, Unregistered
@@ -135,7 +134,7 @@ class InstanceService:
                 f"the instance {name} is permanent, but this registration would expire; nothing was changed. "
                 "To keep it permanent, register it as such, with its checks"
             )
-            return StateConflict(with_advice(cause, "permanent-instance", "http"), reason_code="permanent-instance")
+            return overridable(cause, "permanent-instance")
         if isinstance(failed, HasNoOtherAddress):
             known: list[str] = []
             stored = self._node.registry.find(failed.key)
@@ -146,7 +145,7 @@ class InstanceService:
                 f"the instance at {' and '.join(known) or 'another URL'} has the same default id, {name}; "
                 "nothing was changed. To keep both, choose an instance id"
             )
-            return StateConflict(with_advice(cause, "other-address", "http"), reason_code="other-address")
+            return overridable(cause, "other-address")
         return PreconditionFailed(f"the instance {name} has another revision or epoch; nothing was changed")
 
     async def unregister(self, call: CallContext, service_id: str, instance_id: str, region_id: str | None) -> Removal:

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 
 import msgspec
 
+from artemis import formats
 from artemis.model import Instance
 from artemis.part import Command, Precondition
 from artemis.traffic.model import Author, GroupKey, LogBounds, Target
@@ -197,7 +198,7 @@ class RoutesAre(Precondition, frozen=True, tag=62):
 class OperationsAre(Precondition, frozen=True, tag=63):
     """The condition that ``Traffic.authors_on`` has this result for a canonical target."""
 
-    since_format = 14
+    since_format = formats.GUARDED_BRING_BACKS
     target: Target
     authors: tuple[tuple[str, str], ...]
 

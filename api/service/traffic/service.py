@@ -16,6 +16,7 @@ from typing import NamedTuple
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from artemis import formats
 from artemis.access.scopes import ServiceScope
 from artemis.api.common.errors import PermissionDenied, Rejected, guard_refusal
 from artemis.api.common.text import shown
@@ -176,7 +177,7 @@ class TrafficService:
                 if not intent.dry_run:
                     # Without the condition, two bring-backs of one author at once would end the pull-outs of others.
                     expected = OperationsAre(target.canonical, registry.traffic.authors_on(target.canonical))
-                    conditions = [expected] if registry.log_format >= expected.since_format else None
+                    conditions = [expected] if registry.log_format >= formats.GUARDED_BRING_BACKS else None
                     await self._commit(call, Manage(ends, by), intent.request, conditions)
                     staying = operations_on(self._node.registry, target)
             was_out = is_retry or bool(standing)
