@@ -198,7 +198,7 @@ class Site:
         if dry_run and not any(each.name == "dry_run" for each in command_of(line)[1].params):
             return None
         code, out, err = self.run(f"--json {line}" + " --dry-run" * dry_run)
-        if code:
+        if code and not (dry_run and line.startswith("apply") and code == 1):  # which means that it differs
             return Verdict(False, " ".join(_texts_in(orjson.loads(err.splitlines()[-1]))) if err else out)
         return Verdict(True, out + err, report=_report_in(orjson.loads(out)) if row.http.has_dry_run else None)
 
@@ -252,7 +252,8 @@ def command_of(line):
 def _is_success(response):
     content = response.json()
     status = content.get("response_status", {}).get("status", "success")
-    return response.is_success and status == "success" and content.get("succeeded", True)
+    result = content.get("result", content)  # ``apply`` nests its result
+    return response.is_success and status == "success" and result.get("succeeded", True)
 
 
 def _texts_in(content):

@@ -1,9 +1,14 @@
 """Situations of the writes of sessions, locks and primaries."""
 
-from artemis.coordination.commands import OpenSession
+from unittest.mock import patch
+from uuid import UUID
+
+from artemis.api.service.coordination import sessions
+from artemis.coordination.commands import Acquire, OpenSession
 from tests.support.entrances import Form, Post, Row
 
 CLAIM = {"name": "job", "session": "first"}
+CONSUL_SESSION = str(UUID(int=1))
 TOKEN = 3
 """The fencing token of the holder in ``held``."""
 
@@ -33,6 +38,12 @@ def held_for_an_instance(site):
     two_instances(site)
     two_sessions(site)
     site.post("locks/acquire", **CLAIM, instance={"service_id": "db", "instance_id": "a", "region_id": "lab"})
+
+
+def held_through_consul(site):
+    with patch.object(sessions, "uuid4", lambda: UUID(CONSUL_SESSION)):
+        site.send("PUT", "/v1/session/create").raise_for_status()
+    assert site.send("PUT", f"/v1/kv/leader?acquire={CONSUL_SESSION}").json() is True
 
 
 def holders(site):
@@ -84,10 +95,28 @@ ROWS = [
         expected=[("first", "held")],
     ),
     Row(
+        name="acquisition of a lock by a program",
+        given=two_sessions,
+        http=Post("locks/acquire", CLAIM),
+        python=lambda client: client.lock("job").acquire(),
+        # The client has its own session, and releases the lock when it closes.
+        has_random_state=True,
+        then=lambda site: [each.lock for each in site.node.proposed if isinstance(each, Acquire)],
+        expected=["job"],
+    ),
+    Row(
         name="acquisition of a lock with another limit",
         given=held,
         http=Post("locks/acquire", {"name": "job", "session": "second", "limit": 2}),
         refusal="limit: must be 1",
+    ),
+    Row(
+        name="end of a session that holds a Consul lock",
+        given=held_through_consul,
+        http=Post("sessions/close", {"id": CONSUL_SESSION}),
+        console=Form("release-lock", {"key": "leader", "session": CONSUL_SESSION}, {"force": "on"}),
+        then=lambda site: site.get("keys/get", key="leader")["entry"]["session"],
+        expected=None,
     ),
     Row(
         name="release of a lock",
