@@ -95,7 +95,9 @@ def test_a_cluster_is_rebuilt_from_its_export(site):
 
 @pytest.mark.slow
 def test_tokens_of_commands_are_exported_without_a_secret_and_keep_it(site):
-    secret = site.post("tokens/create", id="ci", right="operate", services=["pay", "a,b-"], days=3)["token"]
+    secret = site.post("tokens/create", id="ci", right="operate", services=["pay", "a,b-"], days=3, literal=True)[
+        "token"
+    ]
     site.commit(PutToken(Token("export-west", b"x" * 32, "export")))
     printed = site.run("export copy --set access --format json")
     assert "Left out token export-west" in printed
