@@ -1,7 +1,7 @@
 """Sends one write through each entrance that offers it: HTTP, a command, the Python client, the console and ``apply``.
 
 A ``Row`` is one situation of one write. Each entrance gets its own node, which ``given`` has prepared.
-``tests/contract/entrances/test_entrances.py`` collects ``ROWS`` from the files ``rows_*.py`` beside it, and compares
+``tests/contract/entrances/test_entrances.py`` runs the ``ROWS`` of the files ``rows_*.py`` beside it, and compares
 the verdicts and the states. The author of every change is ``AUTHOR``.
 """
 
@@ -199,7 +199,8 @@ class Site:
             return None
         code, out, err = self.run(f"--json {line}" + " --dry-run" * dry_run)
         if code and not (dry_run and line.startswith("apply") and code == 1):  # which means that it differs
-            return Verdict(False, " ".join(_texts_in(orjson.loads(err.splitlines()[-1]))) if err else out)
+            error = orjson.loads(err.splitlines()[-1]) if err else {}
+            return Verdict(False, " ".join([*_texts_in(error), out, err]))  # ``apply`` lists its problems first
         return Verdict(True, out + err, report=_report_in(orjson.loads(out)) if row.http.has_dry_run else None)
 
     def _through_python(self, row, dry_run):

@@ -7,7 +7,7 @@ from artemis.api.http.routing import ApiRoute, walk
 from artemis.api.programs.cli import tools
 from artemis.client import ArtemisClient
 from artemis.commands import LOG_FORMAT
-from tests.contract.entrances.test_entrances import ROWS
+from tests.contract.entrances.table import ROWS
 from tests.support.entrances import Site, command_of
 
 FOREIGN_ROUTES = ("/api/management/", "/api/replication/")

@@ -3,18 +3,13 @@
 The situations are in the files ``rows_*.py``. Each runs in the current log format, and while an upgrade is held.
 """
 
-from importlib import import_module
-from pathlib import Path
-
 import pytest
 
 from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT
 from artemis.commands import LOG_FORMAT
 from artemis.common.overrides import OVERRIDES, with_advice
+from tests.contract.entrances.table import ROWS
 from tests.support.entrances import Site
-
-FILES = sorted(Path(__file__).parent.glob("rows_*.py"))
-ROWS = [row for file in FILES for row in import_module(f"tests.contract.entrances.{file.stem}").ROWS]
 
 
 @pytest.mark.sample(12)

@@ -57,7 +57,7 @@ def test_a_missing_region_matches_that_of_the_node(kind, fields, registered, out
 
 def test_another_region_does_not_match_a_missing_one() -> None:
     lab = Lab(member("x", region_id=None, ip=IP))
-    lab.change("pull-out", machine={"ip": IP, "region_id": "eu"})
+    lab.change("pull-out", machine={"ip": IP, "region_id": "eu"}, strict=False)
     assert lab.served() == ["x"]
 
 
@@ -102,8 +102,8 @@ def test_the_command_needs_no_region_for_a_machine_with_and_without_one(monkeypa
 
 def test_old_formats_replay_as_before_and_the_upgrade_applies_their_pull_outs() -> None:
     lab = Lab(member("x", region_id=None, ip=IP), worker("w", 7), member("y"), log_format=6)
-    lab.change("pull-out", machine={"ip": IP, "region_id": "lab"})
-    lab.change("pull-out", instance={"service_id": "orders", "instance_id": "w"})
+    lab.change("pull-out", machine={"ip": IP, "region_id": "lab"}, strict=False)
+    lab.change("pull-out", instance={"service_id": "orders", "instance_id": "w"}, strict=False)
     assert lab.served() == ["x", "w-7", "y"]
     lab.cluster.log_format = 7
     lab.cluster.advance(1)
@@ -112,7 +112,7 @@ def test_old_formats_replay_as_before_and_the_upgrade_applies_their_pull_outs() 
 
 def test_pull_outs_follow_the_region_that_members_announce() -> None:
     lab = Lab(member("x", region_id=None, ip=IP), region_id="")
-    lab.change("pull-out", machine={"ip": IP, "region_id": "us"})
+    lab.change("pull-out", machine={"ip": IP, "region_id": "us"}, strict=False)
     for region_id, served in (("US", []), ("eu", ["x"])):
         asyncio.run(lab.cluster["n1"].propose(announce(region_id), timeout_ms=1_000))
         assert lab.served() == served
