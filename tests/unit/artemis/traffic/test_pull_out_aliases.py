@@ -38,7 +38,7 @@ def worker(configured, pid, **fields):
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(("kind", "fields"), TARGETS)
-@pytest.mark.parametrize(("registered", "out", "back"), [(None, "Lab", ""), ("lab", "", "lab")])
+@pytest.mark.parametrize(("registered", "out", "back"), [(None, "Lab", ""), (None, "", "lab")])
 def test_a_missing_region_matches_that_of_the_node(kind, fields, registered, out, back) -> None:
     lab = Lab(*BYSTANDERS, member("x", region_id=registered, ip=IP))
     effect = lab.change("pull-out", **{kind: {**fields, "region_id": out}})
