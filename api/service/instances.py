@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Annotated, NamedTuple
 
 from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec.structs import replace
 
 from artemis import formats
 from artemis.api.common.errors import NotFound, PermissionDenied, PreconditionFailed, overridable
@@ -30,7 +31,7 @@ from artemis.api.service.validation import (
     WritePolicy,
     WriteValidator,
 )
-from artemis.api.service.writes.commit import commit, wait_for_log_format
+from artemis.api.service.writes.commit import commit
 from artemis.api.service.writes.refusals import error_for
 from artemis.api.service.writes.retries import idempotency_key, is_first_attempt
 from artemis.catalog.commands import HasNoOtherAddress, InstanceIs, IsNotPermanent, Unregister
@@ -92,8 +93,18 @@ class InstanceService:
         Without ``force``, a lease does not replace a permanent instance, and an instance with a default id does not
         replace one at another address. An id that the user has chosen names the instance wherever it is.
         """
-        node, validator, instance = self._node, self._validator, spec.to_instance()
+        node, validator, sent, instance = self._node, self._validator, spec, spec.to_instance()
         call.describe = lambda: {"failed": [_path(instance)]}
+        await read_barrier(node, call.deadline)
+        # A missing region stands for that of the members, so the instance may be registered under either.
+        own_key, *aliases = [
+            identity(region_id, instance.service_id, instance.instance_id)
+            for region_id in node.registry.traffic.regions_of(instance)
+        ]
+        registered = [record for key in (own_key, *aliases) if (record := node.registry.find(key)) is not None]
+        if not own_key.region_id and len(registered) == 1 and registered[0].key != own_key:
+            spec = replace(spec, region_id=registered[0].instance.region_id)
+            instance = spec.to_instance()
         checked = validator.check(spec, POLICY, call.principal) or validator.checked_registration(
             spec, POLICY, call.principal, Extras()
         )
@@ -106,16 +117,16 @@ class InstanceService:
         if spec.expected_revision is not None or spec.expected_epoch is not None:
             expected.append(InstanceIs(key_of(instance), spec.expected_revision, spec.expected_epoch))
         guards: list[Precondition] = []
-        if is_default_id and not force:
-            guards.append(HasNoOtherAddress(key_of(instance), addresses_of(instance)))
-        if not spec.permanent and not force:
-            guards.append(IsNotPermanent(key_of(instance)))
+        for guarded in () if force else (own_key, *aliases):
+            if is_default_id:
+                guards.append(HasNoOtherAddress(guarded, addresses_of(instance)))
+            if not spec.permanent:
+                guards.append(IsNotPermanent(guarded))
         conditions = (*expected, *guards)
         transaction = Transaction(conditions, steps)
 
         # Fingerprint the request, not the command: a retry may reach a node with other TTLs or another log format.
-        key = idempotency_key(call.request_id, ("register-instance", _as_sent(spec), is_default_id, force))
-        await wait_for_log_format(node, call.deadline)
+        key = idempotency_key(call.request_id, ("register-instance", _as_sent(sent), is_default_id, force))
         if guards and node.registry.log_format < formats.GUARDED_REGISTRATIONS:
             # The log cannot carry the guards until the upgrade is finalized, so test them just before the write.
             is_first = await is_first_attempt(node, call, key)

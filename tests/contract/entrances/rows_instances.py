@@ -29,15 +29,15 @@ def registered(site):
     return [(row["region_id"], row["ip"], "permanent" if row.get("permanent") else "lease") for row in rows]
 
 
-def registration(name, instance_id, ip, *, permanent=False, force=False, **row):
+def registration(name, instance_id, ip, *, permanent=False, force=False, region="lab", **row):
     """``instance_id`` None stands for the default id."""
     lease = {"permanent": True} if permanent else {"lease_ttl_ms": DAY_MS}
-    instance = {**fields(instance_id or DEFAULT_ID, ip), **lease}
-    flags = " --permanent" * permanent + " --force" * force
+    instance = {**fields(instance_id or DEFAULT_ID, ip), "region_id": region, **lease}
+    flags = " --permanent" * permanent + " --force" * force + (f" --region {region}" if region else "")
     return Row(
         name=f"registration of {name}",
         http=Post("instances/register", {"instance": instance, "default_id": not instance_id, "force": force}),
-        command=f"register db {instance_id or ''} --ip {ip} --port 5432 --region lab{flags}",
+        command=f"register db {instance_id or ''} --ip {ip} --port 5432{flags}",
         then=None if "refusal" in row else registered,
         **row,
     )
@@ -89,6 +89,22 @@ ROWS = [
         permanent=True,
         given=existing(**CHECKED),
         expected=[("lab", "127.0.0.2", "permanent")],
+    ),
+    registration(
+        "a lease without a region, over a permanent instance in the node's",
+        *("db-1", "127.0.0.1"),
+        region=None,
+        given=existing(**CHECKED),
+        **STILL_PERMANENT,
+    ),
+    registration(
+        "a lease in the node's region, beside a permanent instance without one",
+        *("db-1", "127.0.0.1"),
+        given=existing(regions=[""], **CHECKED),
+        **STILL_PERMANENT,
+    ),
+    registration(
+        "a new address, without the region", "db-1", "127.0.0.2", region=None, given=existing(), expected=MOVED
     ),
     registration("a chosen id at a new address", "db-1", "127.0.0.2", given=existing(), expected=MOVED),
     registration("a default id at the same address", None, "127.0.0.1", given=existing(DEFAULT_ID), expected=SAME),
