@@ -104,7 +104,9 @@ class KeysHandle:
             if not isinstance(lock, LockHandle):
                 raise InvalidInput("lock", f"must be the result of client.lock, not {type(lock).__name__}")
             conditions.append({"lock": lock.name, "token": lock.token})
-        body = {"conditions": conditions, "operations": [_encode_step(step) for step in steps], **_forced(force)}
+        body: dict[str, object] = {"conditions": conditions, "operations": [_encode_step(step) for step in steps]}
+        if any(isinstance(step, Delete) and step.prefix for step in steps):
+            body["force"] = force  # also if it is False, so that a node without the guard refuses the request
         what = f"write of the key {steps[0].key!r}" if len(steps) == 1 else f"transaction of {len(steps)} steps"
         sessions = [step.session for step in steps if isinstance(step, Put) and step.session is not None]
         headers = token_headers_of(sessions[0]) if sessions else {}
@@ -172,7 +174,7 @@ class AsyncKeys(KeysHandle):
         if dry_run:
             calls.require_text("prefix", prefix)
             what = f"preview of the deletion of {prefix!r}"
-            query = {"prefix": prefix, **_forced(force)}
+            query = {"prefix": prefix, "force": force}
             return (await self._read(what, "/keys/preview-delete", query, _DeletionPreview)).deleted
         return (await self._transact([Delete(prefix, prefix=True)], {}, lock, force=force)).deleted
 
@@ -234,7 +236,7 @@ class AsyncKeys(KeysHandle):
         ``not-retained``), or a quota would be exceeded (``quota``). The empty prefix requires ``force``.
         """
         calls.require_text("prefix", prefix)
-        fields: dict[str, object] = {"prefix": prefix, **_forced(force)}
+        fields: dict[str, object] = {"prefix": prefix, "force": force}
         if isinstance(to, datetime) and to.utcoffset() is not None:
             fields["at"] = max(0, round(to.timestamp() * 1_000_000) // 1000)
         elif type(to) is int:
@@ -254,7 +256,7 @@ class AsyncKeys(KeysHandle):
         """
         calls.require_text("key", key)
         what = f"purge of the key {key!r}"
-        fields = {"prefix" if prefix else "key": key, **_forced(force)}
+        fields = {"prefix" if prefix else "key": key, "force": force}
         if dry_run:
             return (await self._read(what, "/keys/preview-purge", fields, _Purged)).purged
         return (await self._write(what, "/keys/purge", fields, _Purged)).purged
@@ -280,11 +282,6 @@ class AsyncKeys(KeysHandle):
         token is refused.
         """
         return await follow_keys(self._client, prefix, persist=persist)
-
-
-def _forced(force: bool) -> dict[str, object]:
-    """The field ``force`` of a request. The default is left out, so that applications work during an upgrade."""
-    return {"force": True} if force else {}
 
 
 def _encode_step(step: Put | Delete) -> dict[str, object]:

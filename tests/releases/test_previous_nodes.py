@@ -7,6 +7,7 @@ it refuses, and no other command may get past a guard there.
 import pytest
 
 from artemis.client import ArtemisClient, Instance, KeyChanges, WatchChanges
+from artemis.errors import InvalidInput
 from jepsen_lite.cluster import free_ports
 from tests.releases.installation import Installation
 from tests.releases.writes import Writer, instance
@@ -77,7 +78,9 @@ def test_the_calls_of_a_running_application_work(node):
             client.keys.put("app/limit", b"2", lock=lock)
         assert client.keys.get("app/limit").value == b"2"
         assert next(each for each in client.keys.watch("app/", since=since) if isinstance(each, KeyChanges)).changes
-        assert client.keys.delete_prefix("app/") == 1
+        with pytest.raises(InvalidInput, match="force"):  # such a node would delete any prefix
+            client.keys.delete_prefix("")
+        assert client.keys.delete("app/limit")
         registration.unregister()
         assert not client.lookup("app").instances
 
