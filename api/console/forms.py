@@ -92,6 +92,7 @@ def refusal_of(error: ConsoleError) -> Row:
     fields: Row = {"problem": error.message, "previewed": "refused"}
     if override is not None and override.value is not None:
         fields["insisting"] = {override.field: "on" if override.value else "off"}
+        fields["insisting_effect"] = override.effect
     return fields
 
 

@@ -25,9 +25,9 @@ class Override(NamedTuple):
 
 
 OVERRIDES: dict[ReasonCode, Override] = {
-    "no-match": Override("strict", False, "make the change anyway"),
+    "no-match": Override("strict", False, "accept a name that matches nothing"),
     "bridged-instance": Override("strict", False, "drain only the copy"),
-    "other-author": Override("all", True, "end theirs"),
+    "other-author": Override("all", True, "end the pull-outs of others"),
     "ambiguous-region": Override("region_id", None, "choose one"),
     "ambiguous-zone": Override("zone_id", None, "choose a zone"),
     "staged-weights": Override("force", True, "discard them"),
@@ -39,7 +39,7 @@ OVERRIDES: dict[ReasonCode, Override] = {
     "inherits-tokens": Override("force", True, "accept that"),
     "empty-prefix": Override("force", True, "select all keys"),
     "irreversible": Override("force", True, "delete them anyway"),
-    "nothing-retained": Override("force", True, "accept that"),
+    "nothing-retained": Override("force", True, "succeed without erasing anything"),
     "permanent-instance": Override("force", True, "replace it with a lease"),
     "other-address": Override("force", True, "replace it"),
 }

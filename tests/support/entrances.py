@@ -105,7 +105,7 @@ class Verdict(NamedTuple):
     is_accepted: bool
     text: str
     reason_code: str | None = None
-    """Only HTTP and Python show it."""
+    """The console and ``apply`` do not show it."""
     report: object = None
     """The part of a success that a dry run predicts."""
 
@@ -199,8 +199,8 @@ class Site:
             return None
         code, out, err = self.run(f"--json {line}" + " --dry-run" * dry_run)
         if code and not (dry_run and line.startswith("apply") and code == 1):  # which means that it differs
-            error = orjson.loads(err.splitlines()[-1]) if err else {}
-            return Verdict(False, " ".join([*_texts_in(error), out, err]))  # ``apply`` lists its problems first
+            error = orjson.loads(err.splitlines()[-1]) if err else {}  # ``apply`` lists its problems before it
+            return Verdict(False, " ".join([*_texts_in(error), out, err]), error.get("reason"))
         return Verdict(True, out + err, report=_report_in(orjson.loads(out)) if row.http.has_dry_run else None)
 
     def _through_python(self, row, dry_run):

@@ -14,8 +14,8 @@ import click
 
 from artemis.api.common.times import iso_time
 from artemis.api.programs.cli.options import options
-from artemis.common.overrides import with_advice
-from artemis.errors import ArtemisError, InvalidInput, RequestIdReused
+from artemis.common.overrides import OVERRIDES, with_advice
+from artemis.errors import ArtemisError, InvalidInput, ReasonCode, RequestIdReused
 
 EXIT_NO = 1
 """A negative result: unhealthy, not found or timed out."""
@@ -53,6 +53,8 @@ class CommandError(Exception):
         self.message = message
         self.exit_code = exit_code
         self.code = code or _CODES[exit_code]
+        self.reason_code: ReasonCode | None = None
+        """The reason that the node has given, if any."""
 
 
 def to_command_error(error: ArtemisError) -> CommandError:
@@ -70,7 +72,9 @@ def to_command_error(error: ArtemisError) -> CommandError:
     if error.reason_code in _UNKNOWN_TO_NODE:
         advice = ". The node may run an older version than this command; see artemis status."
     message = with_advice(_message_of(error), error.reason_code, "command")
-    return CommandError(message + advice, exit_code, code if exit_code == EXIT_NO else None)
+    mapped = CommandError(message + advice, exit_code, code if exit_code == EXIT_NO else None)
+    mapped.reason_code = error.reason_code
+    return mapped
 
 
 def _message_of(error: ArtemisError) -> str:
@@ -87,7 +91,10 @@ def error_line(program: str, error: CommandError, *, as_json: bool) -> str:
     message = " ".join(error.message.split())
     if not as_json:
         return f"{program}: error: {printable(message)}"
-    return json.dumps({"code": error.code, "message": message, "definite": error.exit_code != EXIT_UNKNOWN})
+    fields = {"code": error.code, "message": message, "definite": error.exit_code != EXIT_UNKNOWN}
+    # A command may have reworded the node's refusal.
+    reason_code = error.reason_code or getattr(error.__cause__, "reason_code", None)
+    return json.dumps({**fields, "reason": reason_code} if reason_code in OVERRIDES else fields)
 
 
 def show(found: object, lines: Iterable[str], *, stderr: bool = False) -> None:

@@ -76,7 +76,7 @@ async def locate(
             elif "" in {each.region_id for each in places} and wanted.has_empty_region:
                 region_id = ""
             elif regions and not is_unmatched:
-                raise _ambiguous(f"The {_named(target)} is in the regions {_listed(regions)}", "ambiguous-region")
+                raise _refusal(f"The {_named(target)} is in the regions {_listed(regions)}", "ambiguous-region")
             target = replace(target, region_id=region_id)
 
         if _lacks_zone(target):
@@ -85,10 +85,11 @@ async def locate(
             if len(zones) == 1:
                 target = replace(target, zone_id=zones[0])
             elif zones and is_unmatched:
-                raise _ambiguous(await unknown_group(registry, target, scope), "ambiguous-zone")
+                text = await unknown_group(registry, target, scope)
+                raise _refusal(text, "no-match" if strict else "ambiguous-zone")
             # A request that is not strict may mean the instances that have no zone. They have no other name.
             elif zones and (strict or "" not in zones):
-                raise _ambiguous(f"The {_named(target)} is in the zones {_listed(zones)}", "ambiguous-zone")
+                raise _refusal(f"The {_named(target)} is in the zones {_listed(zones)}", "ambiguous-zone")
 
     # An earlier pull-out may be stored under another spelling of an IPv6 address.
     is_stored = ":" not in target.name or operations_on(registry, target)
@@ -184,6 +185,6 @@ def _listed(names: list[str]) -> str:
     return ", ".join(map(shown, names[:NAMES_SHOWN]))
 
 
-def _ambiguous(cause: str, reason_code: ReasonCode) -> Rejected:
+def _refusal(cause: str, reason_code: ReasonCode) -> Rejected:
     ending = "" if cause.endswith(("?", ".")) else "."
     return guard_refusal(f"{cause}{ending} Nothing was changed", reason_code)

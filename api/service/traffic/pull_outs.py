@@ -63,7 +63,7 @@ async def refuse_bridged(registry: Registry, target: Target) -> None:
                 if bridge and is_serving(instance) and registry.traffic.covers(target, instance, record.key):
                     raise guard_refusal(
                         f"Instance {shown(instance.instance_id)} of {shown(instance.service_id)} is a copy from the"
-                        f" registry {shown(bridge)}, whose callers would still get it. Drain it there."
+                        f" old registry {shown(bridge)}, whose callers would still get it. Drain it there."
                         " Nothing was changed",
                         "bridged-instance",
                     )
@@ -96,7 +96,9 @@ def plan_bring_back(
         causes = "; ".join(map(_cause, others[:AUTHORS_SHOWN]))
         if len(others) > AUTHORS_SHOWN:
             causes += f"; and {len(others) - AUTHORS_SHOWN} more"
-        cause = f"{shown(by.operator_id)} has no pull-out of the {describe(target)}, which stays out: {causes}"
+        # The node may have found the region, and it need not be the one that the author has in mind.
+        where = f" in region {shown(target.region_id)}" if target.region_id else ""
+        cause = f"{shown(by.operator_id)} has no pull-out of the {describe(target)}{where}, which stays out: {causes}"
         raise guard_refusal(f"{cause}. Nothing was changed", "other-author")
     return tuple(ends), others
 

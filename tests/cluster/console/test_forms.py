@@ -379,7 +379,7 @@ def test_previews_show_who_has_pulled_out_and_why(site: Site, ann: Page, bob: Pa
         expect(ann.get_by_role("row", name=LONG_REASON)).to_contain_text("bob")
 
     # Ending the pull-outs of others does not end one that came after its preview.
-    ann.get_by_role("link", name="Preview it anyway").click()
+    ann.get_by_role("link", name="Preview again, to end the pull-outs of others").click()
     expect(ann.locator("main")).to_contain_text("This ends the pull-out by 'bob'")
     site.call(
         "pull-out", instance={"service_id": "drained", "instance_id": "a", "region_id": "eu"}, by="c", reason="new"

@@ -87,7 +87,7 @@ def pull_outs(kind):
 
     no_match = {"refusal": "Nothing was changed", "reason_code": "no-match"}
     ambiguous = {"refusal": "is in the regions 'eu', 'lab'", "reason_code": "ambiguous-region"}
-    bridged = {"refusal": "a copy from the registry 'old-eureka'", "reason_code": "bridged-instance"}
+    bridged = {"refusal": "a copy from the old registry 'old-eureka'", "reason_code": "bridged-instance"}
     yield case("in the node's region", a, stays=["b@lab"])
     yield case("in another region", a_in("eu"), stays=["b@lab"])
     yield case("with an empty region", a_in("eu"), changed={"region_id": ""}, stays=["b@lab"])
@@ -157,7 +157,7 @@ ROWS = [
         changed={"group_id": "bleu"},
         stays=["a@lab", "b@lab"],
         refusal="Did you mean 'blue'?",
-        reason_code="ambiguous-zone",
+        reason_code="no-match",
     ),
     row(
         "the one without a region",

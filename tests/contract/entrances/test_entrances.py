@@ -44,7 +44,7 @@ def assert_is_as_expected(verdict, row, entrance):
     if row.refusal is None:
         return
     assert row.refusal in verdict.text, entrance
-    if entrance in ("http", "python"):
+    if entrance in ("http", "python") or (entrance == "command" and row.reason_code in OVERRIDES):
         assert verdict.reason_code == row.reason_code, entrance
     if row.reason_code in OVERRIDES:
         advice = with_advice("", row.reason_code, "command" if entrance == "apply" else entrance)

@@ -229,7 +229,7 @@ def test_pulling_out_the_last_instance_of_a_weighted_group_says_where_its_share_
         (
             "rules/set",
             {"canary": canary(1, "nxet"), "strict": True},
-            "Nothing was changed. To make the change anyway, set strict to false",
+            "Nothing was changed. To accept a name that matches nothing, set strict to false",
         ),
         ("rules/rollback", {"group_id": "nxet"}, "Did you mean 'next'?"),
         ("rules/delete", {"rule": "canray"}, "Did you mean 'canary'?"),

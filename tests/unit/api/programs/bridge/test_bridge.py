@@ -191,7 +191,7 @@ async def test_what_is_down_drained_or_without_a_share_gets_no_traffic_on_the_ot
     )
     await until_async(lambda: "web/canary" not in world.old.listed())
 
-    with pytest.raises(InvalidInput, match="is a copy from the registry"):
+    with pytest.raises(InvalidInput, match="is a copy from the old registry"):
         await operate("pull-out", "old")
     await operate("pull-out", "old", strict=False)
     await until_async(lambda: any("drain it there" in line for line in bridge.status.describe()))
