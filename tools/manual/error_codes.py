@@ -33,4 +33,6 @@ COORDINATION_CODES = {
     "conflict": "The current state does not allow the request; the message says why.",
     "compacted": "The requested changes are no longer retained. Read the current state, and watch from its revision.",
     "not-retained": "An earlier value of a key is gone, or was never retained; the message says why.",
+    "irreversible": "The deletion of a prefix is too large to undo. Set force to delete the keys anyway.",
+    "not-found": "A purge has found neither a key nor an earlier value.",
 }
