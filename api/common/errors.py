@@ -45,7 +45,7 @@ class StateConflict(ArtemisError):
 
 
 def overridable(cause: str, reason_code: ReasonCode) -> StateConflict:
-    """The refusal by a guard that a field of the request switches off. Its message names that field."""
+    """Like ``guard_refusal``, for a guard whose refusal is a conflict with the state (HTTP 409)."""
     return StateConflict(with_advice(cause, reason_code, "http"), reason_code=reason_code)
 
 
@@ -123,5 +123,5 @@ class UndoConflict(StateConflict):
 
 
 def guard_refusal(cause: str, reason_code: ReasonCode) -> Rejected:
-    """The refusal of a guard. Its message ends with the field of the request that overrides the guard."""
+    """A guard's refusal as an invalid request (HTTP 400). Its message ends with the field that overrides it."""
     return Rejected(with_advice(cause, reason_code, "http"), reason_code=reason_code)

@@ -527,7 +527,7 @@ def restore_outcome(plan: Restore, revision: int) -> KeysRestored:
 
 
 def _outermost(prefixes: Sequence[str]) -> tuple[str, ...]:
-    """Those of ``prefixes`` that start with no other. They cover the same keys, each key once."""
+    """Return ``prefixes`` without those nested in another. The rest cover the same keys, each key once."""
     found: list[str] = []
     for prefix in sorted(prefixes):
         if not found or not prefix.startswith(found[-1]):

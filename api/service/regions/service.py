@@ -192,7 +192,7 @@ class RegionService:
         return Widening(list(added), nsmallest(ADDED_NAMES_MAX, names), len(names))
 
     async def unmatched(self, prefixes: Sequence[str]) -> list[str]:
-        """Those of the canonical ``prefixes`` with which the id of no local service begins."""
+        """Return the canonical ``prefixes`` that match no local service."""
         left, slicer = tuple(prefixes), Slicer(LIGHT_BATCH_SIZE)
         for service in self._node.registry.frozen_services():
             if not left:
