@@ -117,7 +117,8 @@ class InstanceService:
         if spec.expected_revision is not None or spec.expected_epoch is not None:
             expected.append(InstanceIs(key_of(instance), spec.expected_revision, spec.expected_epoch))
         guards: list[Precondition] = []
-        for guarded in () if force else (own_key, *aliases):
+        guarded_keys = () if force else (own_key, *aliases)
+        for guarded in guarded_keys:
             if is_default_id:
                 guards.append(HasNoOtherAddress(guarded, addresses_of(instance)))
             if not spec.permanent:
