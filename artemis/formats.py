@@ -183,3 +183,6 @@ GUARDED_REGISTRATIONS: Final = 14
 ``HasNoOtherAddress``)."""
 GUARDED_BRING_BACKS: Final = 14
 """A transaction may require that the pull-outs of a target have certain authors (``OperationsAre``)."""
+WEIGHTED_FAILOVER: Final = 14
+"""An instance without a weight does not count towards the minimum of a failover, and an instance that a failover adds
+never has the tag of the primary (``regions.failover``)."""
