@@ -110,7 +110,7 @@ class RoutesChange(msgspec.Struct, frozen=True, gc=False):
     """The routes or logical instances of a service changed. Fields are as in ``InstanceChange``."""
 
     type: ClassVar[Literal["reload"]] = "reload"
-    because: ClassVar[None] = None
+    because: ClassVar[str | None] = None
     hidden: ClassVar[bool] = False
 
     revision: int
@@ -120,6 +120,15 @@ class RoutesChange(msgspec.Struct, frozen=True, gc=False):
     at_ms: int = 0
     source: Source = "own"
     """``import`` for the routes of an imported service."""
+
+
+class ZonesChange(RoutesChange, frozen=True, gc=False):
+    """A change of an instance may have changed the zone weights that lookups derive for a rule by name.
+
+    It is not stored. It follows that change in a watch, and has the same revision.
+    """
+
+    because = "zones"
 
 
 Change = InstanceChange | RoutesChange

@@ -27,8 +27,7 @@ ReasonCode = Literal[
     "bridged-instance",
     "other-author",
     "ambiguous-region",
-    "ambiguous-zone",
-    "staged-weights",
+    "unknown-group",
     "empty-group",
     # Guards of registrations and keys
     "empty-prefix",

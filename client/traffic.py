@@ -40,11 +40,11 @@ class Zone(msgspec.Struct, frozen=True, omit_defaults=True):
 class Group(msgspec.Struct, frozen=True, omit_defaults=True):
     """The instances of a service in one zone that name this group. Those that name none are in ``default``.
 
-    With an empty ``zone_id``, the node finds the group's only zone.
+    With None as ``zone_id``, those in all zones. An empty one means the instances without a zone.
     """
 
     service_id: str
-    zone_id: str
+    zone_id: str | None
     group_id: str
     region_id: str | None = None
 
@@ -220,6 +220,9 @@ def encode_override(target: Target, region_id: str | None, options: Mapping[str,
         if isinstance(target, Zone) and target.service_id is None:
             del fields["service_id"]
             fields["all_services"] = True
+        if isinstance(target, Group) and target.zone_id is None:
+            del fields["zone_id"]
+            fields["all_zones"] = True
         if region_id is not None:
             fields = {"region_id": region_id, **fields}
     given = {name: value for name, value in options.items() if value is not None}

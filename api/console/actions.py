@@ -208,7 +208,8 @@ def _target(query: Form) -> Row:
         return {"zone": {"all_services": True, "zone_id": query["zone"], **region}}
     scope = {"service_id": query.get("service", ""), **region}
     if query.get("group"):
-        return {"group": {**scope, "zone_id": query.get("zone", ""), "group_id": query["group"]}}
+        where: Row = {"zone_id": query["zone"]} if query.get("zone") else {"all_zones": True}
+        return {"group": {**scope, **where, "group_id": query["group"]}}
     if query.get("zone") and not query.get("instance"):
         return {"zone": {**scope, "zone_id": query["zone"]}}
     return {"instance": {**scope, "instance_id": query.get("instance", "")}}

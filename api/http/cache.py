@@ -371,13 +371,13 @@ class EncodedChanges:
     """A cache of encoded changes, so that thousands of watches share the bytes of each."""
 
     def __init__(self, bytes_max: int) -> None:
-        self._entries: BoundedCache[tuple[EncodeChange, int], bytes] = BoundedCache(
+        self._entries: BoundedCache[tuple[EncodeChange, int, str], bytes] = BoundedCache(
             bytes_max, lambda _, encoded: len(encoded) + ENTRY_OVERHEAD_BYTES
         )
 
     def one(self, encode: EncodeChange, change: Change) -> bytes:
         """Encode ``change``, or return it from the cache."""
-        key = (encode, change.revision)
+        key = (encode, change.revision, change.type)  # a ``ZonesChange`` has the revision of another change
         encoded = self._entries.get(key)
         if encoded is None:
             encoded = trimmed(encode(change))

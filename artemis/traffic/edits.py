@@ -16,7 +16,7 @@ import msgspec
 from artemis import formats
 from artemis.model import Instance
 from artemis.part import Command, Precondition
-from artemis.traffic.model import Author, GroupKey, LogBounds, Target
+from artemis.traffic.model import Author, GroupKey, LogBounds, RuleMemory, Target
 
 
 class Begin(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=1):
@@ -146,6 +146,24 @@ class DeleteLogical(msgspec.Struct, frozen=True, array_like=True, gc=False, forb
     instance_id: str
 
 
+class PutMemory(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=16):
+    """Replace the memory of a route rule that is not deleted. Deleting the rule drops it. Since format 14."""
+
+    service_id: str
+    name: str
+    memory: RuleMemory
+
+
+class Widen(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=17):
+    """Make an operation on a group in one zone apply to all its zones. It keeps its author. Since format 14.
+
+    If the group already has an operation with this name in all zones, that one stays instead.
+    """
+
+    target: Target
+    operation: str
+
+
 Edit = (
     Begin
     | End
@@ -162,6 +180,8 @@ Edit = (
     | DeleteLink
     | PutLogical
     | DeleteLogical
+    | PutMemory
+    | Widen
 )
 
 
@@ -172,8 +192,21 @@ class Manage(Command, frozen=True, tag=7):
     edits: tuple[Edit, ...]
     by: Author
 
+    def required_format(self) -> int:
+        return max([self.since_format, *map(_required_format, self.edits)])
+
     def work(self) -> int:
         return len(self.edits)
+
+
+def _required_format(edit: Edit) -> int:
+    match edit:
+        case PutMemory():
+            return formats.RULE_MEMORY
+        case Widen() | Begin(target=Target(kind="whole-group")) | End(target=Target(kind="whole-group")):
+            return formats.WHOLE_GROUPS
+        case _:
+            return Manage.since_format
 
 
 class ManageWithMinimum(Command, frozen=True, tag=190):
@@ -183,6 +216,9 @@ class ManageWithMinimum(Command, frozen=True, tag=190):
     pull_out: Manage
     target: Target
     min_available: int
+
+    def required_format(self) -> int:
+        return max(self.since_format, self.pull_out.required_format())
 
     def fans_out(self) -> bool:
         return True
@@ -218,7 +254,8 @@ _ROW_BYTES = 32
 
 def growth_max(edit: Edit, by: Author) -> int:
     """Upper bound of the bytes that ``edit`` adds to the management plane. Part of log format 6."""
-    if isinstance(edit, REMOVING):
+    # A memory is about as large as its rule at most, and must not keep a full management plane from shrinking.
+    if isinstance(edit, (*REMOVING, PutMemory, Widen)):
         return 0
     size = len(msgspec.msgpack.encode(edit)) + _ROW_BYTES
     match edit:

@@ -19,9 +19,15 @@ from artemis.catalog.machines import machine_of
 from artemis.model import Instance, InstanceKey, canonical
 from artemis.traffic.weights import DEFAULT_GROUP as DEFAULT_GROUP
 
-TargetKind = Literal["instance", "server", "zone", "group"]
+TargetKind = Literal["instance", "server", "zone", "group", "whole-group"]
 PULL_OUT = "pull-out"
 """Name of an operator's operation, unless the protocol has its own."""
+ROLLBACK = "rollback"
+"""Name of the operation that hides a group after its rollback, and the label of rollbacks in the operation log."""
+STAGE = "stage"
+"""The label in the operation log of a request that only stages weights."""
+RELEASE = "release"
+"""The label of a request that only releases them."""
 
 
 class Target(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=1):
@@ -33,6 +39,7 @@ class Target(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     - ``zone``: all instances of a service in one zone of a region. Since format 6, of all services if
       ``service_id`` is empty.
     - ``group``: the instances of a service in one zone whose ``group_id`` is ``name``.
+    - ``whole-group``: the same in all zones, also those in which the group starts later. Since format 14.
     """
 
     kind: TargetKind
@@ -45,6 +52,11 @@ class Target(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     def is_whole_zone(self) -> bool:
         """Whether the target covers every service in a zone."""
         return self.kind == "zone" and not self.service_id
+
+    @property
+    def in_all_zones(self) -> Target:
+        """The target that covers this group wherever it runs in its region."""
+        return Target("whole-group", self.region_id, self.service_id, "", self.name)
 
     @property
     def canonical(self) -> Target:
@@ -200,6 +212,46 @@ class RouteRule(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
     links: tuple[Link, ...] = ()
 
 
+class LastShare(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """When a group last had a share, among the earlier weights of a rule."""
+
+    change: int
+    """Number of the change that replaced these weights. Later changes have higher numbers."""
+    weight: int
+    """The sum over the group's zones."""
+
+
+class RuleMemory(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """What Artemis knows about a route rule beyond the rows of the Java server. Since format 14.
+
+    A *change* gives the rule other released weights. Group names are canonical, and have no white space around them.
+    """
+
+    by_name: bool = False
+    """Whether the weights of a group add up, and apply wherever it runs. Otherwise each zone has its own."""
+    staged_by_name: bool = False
+    """The same for the staged weights."""
+    previous: tuple[tuple[GroupKey, int], ...] = ()
+    """The weights before the last change, for all zones of the groups that had a share. Empty if there were none."""
+    previous_by_name: bool = False
+    withdrawn: tuple[str, ...] = ()
+    """The groups whose rollback is the last change, with no other request for weights since."""
+    resumed: tuple[str, ...] = ()
+    """The groups whose rollback the last change has ended."""
+    last_shares: Mapping[str, LastShare] = {}
+    """For each linked group that had a share before the last change."""
+    staged_returns: Mapping[str, int] = {}
+    """The groups that were rolled back when their weight was staged, with the ``Author.at_ms`` of that rollback."""
+
+
+class RememberedRule(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """The row that holds the memory of a rule. Both names are canonical."""
+
+    service_id: str
+    name: str
+    memory: RuleMemory
+
+
 class LogicalInstance(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=4):
     """A static instance without a lease. An operator adds it, and it stays until it is deleted."""
 
@@ -290,6 +342,12 @@ class LogRow(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     """For operations: False when one began, True when it ended."""
 
     @property
+    def target(self) -> Target | None:
+        """What this row has pulled out or brought back, if it has."""
+        subject = self.subject.target if isinstance(self.subject, GroupOperation) else self.subject
+        return subject if isinstance(subject, Target) else None
+
+    @property
     def kind(self) -> LogKind:
         """The log that this row belongs to."""
         match self.subject:
@@ -297,10 +355,10 @@ class LogRow(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
                 return "instance-operation"
             case Target(kind="server"):
                 return "server-operation"
+            case GroupOperation() | Target(kind="whole-group"):
+                return "group-operation"
             case Target():
                 return "zone-operation"
-            case GroupOperation():
-                return "group-operation"
             case Group():
                 return "group"
             case RouteRule():
@@ -320,7 +378,10 @@ def targets_of(instance: Instance, key: InstanceKey) -> Iterator[Target]:
     region_id, service_id, zone_id = key.region_id, key.service_id, canonical(instance.zone_id)
     yield Target("zone", region_id, service_id, zone_id, "")
     group = canonical(instance.group_id)
-    yield Target("group", region_id, service_id, zone_id, DEFAULT_GROUP if group.isspace() or not group else group)
+    if not group or group.isspace():
+        group = DEFAULT_GROUP
+    yield Target("whole-group", region_id, service_id, "", group)
+    yield Target("group", region_id, service_id, zone_id, group)
     yield Target("server", region_id, "", "", canonical(instance.ip))
     yield Target("instance", region_id, service_id, "", key.instance_id)
 

@@ -33,6 +33,7 @@ from artemis.traffic.edits import (
     PutLogical,
     RoutesAre,
     SetRetention,
+    Widen,
     growth_max,
 )
 from artemis.traffic.minimum import MinimumCheck
@@ -45,6 +46,7 @@ from artemis.traffic.model import (
     LogicalInstance,
     LogRow,
     Operations,
+    RememberedRule,
     RouteRule,
     Target,
     TrafficOperation,
@@ -54,7 +56,7 @@ from artemis.traffic.model import (
 from artemis.traffic.operation_log import LogState, OperationLog
 from artemis.traffic.operations import ENDS_MAX, OperationTable
 from artemis.traffic.retention import Retention
-from artemis.traffic.routes import Routes, routes_of
+from artemis.traffic.routes import Routes
 from artemis.traffic.routing import Routing, RoutingEdit, ScopedName, row_key_of
 from artemis.traffic.sweep import Sweep
 
@@ -242,7 +244,7 @@ class Traffic(Part):
         logical = [row.instance for row in routing.logical.of_service(service_id)]
         if not rules and not logical and service_id not in routing.groups.services:
             return None
-        return routes_of(rules, routing.groups, [each for each in logical if not self.hides(each, each.key)])
+        return routing.routes(rules, [each for each in logical if not self.hides(each, each.key)])
 
     # Applying the log
 
@@ -295,6 +297,8 @@ class Traffic(Part):
                     self._begin(edit.target, operation, owner_of(edit.operation, by, state), effects)
                 case End():
                     self._end_everywhere(edit, by, owner_of(edit.operation, by, state), effects)
+                case Widen():
+                    self._widen(edit, effects)
                 case _:
                     effects.services[self.routing.edit(edit, by)] = None
                     effects.note_row(edit)
@@ -400,6 +404,20 @@ class Traffic(Part):
             self.log.write(subject, operation.name, operation.by, complete=False)
             self._touch(target.canonical, effects)
 
+    def _widen(self, edit: Widen, effects: Effects) -> None:
+        # This writes no row to the log, which has the operation since it began.
+        for alias in self.aliases(edit.target.canonical):
+            row = self.operations.get(alias)
+            if row is None:
+                continue
+            whole = alias.in_all_zones
+            for operation in [each for each in row.operations if each.name == edit.operation]:
+                if all(name != edit.operation for name, _ in self.authors_on(whole)):
+                    self.operations.begin(row.target.in_all_zones, operation, None)
+                self.operations.end(alias, edit.operation, None)
+                self._touch(alias, effects)
+                self._touch(whole, effects)
+
     def _end_everywhere(self, edit: End, by: Author, owner: str | None, effects: Effects) -> None:
         """End operations on a target and on its aliases: the pull-out by ``owner`` if there is one."""
         key, name = edit.target.canonical, edit.operation
@@ -472,7 +490,10 @@ class Traffic(Part):
         head = _SectionHead(dict(sorted(routing.next_ids.items())), self.log.state(), *map(len, tables))
         regions = [self.home_regions] if state.log_format >= formats.TARGET_ALIASES else []
         retained = self.retention.rows() if state.log_format >= formats.FORGETTING else ()
-        return Section([head, *chain.from_iterable(tables), *regions, *retained])
+        memories: list[object] = []
+        if state.log_format >= formats.RULE_MEMORY:
+            memories = [len(routing.memories), *routing.memories.values()]
+        return Section([head, *chain.from_iterable(tables), *regions, *retained, *memories])
 
     def restore(self, reader: SectionReader, state: State) -> None:
         head = reader.row(_SectionHead)
@@ -500,6 +521,10 @@ class Traffic(Part):
         self.retention = Retention(routing, self.operations, self.log)
         if state.log_format >= formats.FORGETTING:
             self.retention.restore(reader)
+        if state.log_format >= formats.RULE_MEMORY:
+            for _ in range(reader.row(int)):
+                remembered = reader.row(RememberedRule)
+                routing.memories.put(ScopedName(remembered.service_id, remembered.name), remembered)
 
     def after_restore(self, state: State) -> None:
         """Recompute what the snapshot omits: each service's routes and, in older formats, the hidden flags."""

@@ -52,6 +52,8 @@ class Route(msgspec.Struct, frozen=True, gc=False):
     name: str
     strategy: str
     groups: tuple[RoutedGroup, ...]
+    by_name: bool = False
+    """Whether the weights of a group apply to all its zones (``RuleMemory.by_name``)."""
 
     @property
     def weighted(self) -> Rule:
@@ -59,7 +61,7 @@ class Route(msgspec.Struct, frozen=True, gc=False):
         groups = (
             WeightedGroup(each.key.path, each.key.name.strip(), each.weight, each.instance_ids) for each in self.groups
         )
-        return Rule(self.name, tuple(groups))
+        return Rule(self.name, tuple(groups), self.by_name)
 
 
 class Routes(msgspec.Struct, frozen=True, gc=False):
@@ -72,6 +74,11 @@ class Routes(msgspec.Struct, frozen=True, gc=False):
     def canary(self) -> Rule | None:
         """The rule that applies by default, if the service has it."""
         return next((rule.weighted for rule in self.rules if canonical(rule.name) == CANARY), None)
+
+    @property
+    def has_rule_by_name(self) -> bool:
+        """Whether the weights that lookups show depend on the zones of the instances (``zone_shares``)."""
+        return any(rule.by_name for rule in self.rules)
 
     @property
     def lists_instances(self) -> bool:
@@ -137,7 +144,12 @@ def _members(group: RoutedGroup, by_id: Mapping[str, Instance], dynamic: Iterabl
     return islice(members.values(), MEMBERS_MAX)
 
 
-def routes_of(rules: Iterable[RouteRule], groups: Mapping[GroupKey, Group], logical: Iterable[Instance]) -> Routes:
+def routes_of(
+    rules: Iterable[RouteRule],
+    groups: Mapping[GroupKey, Group],
+    logical: Iterable[Instance],
+    is_by_name: Callable[[RouteRule], bool],
+) -> Routes:
     """Build a service's routes from its rules.
 
     Inactive and deleted rules and groups are left out, and so are rules without a group.
@@ -157,7 +169,7 @@ def routes_of(rules: Iterable[RouteRule], groups: Mapping[GroupKey, Group], logi
             if (group := groups.get(link.group)) is not None and not group.deleted and is_active(group.status)
         )
         if routed:
-            routes.append(Route(rule.name, rule.strategy, routed))
+            routes.append(Route(rule.name, rule.strategy, routed, is_by_name(rule)))
     return Routes(tuple(routes), tuple(msgspec.structs.replace(instance, status="up") for instance in logical))
 
 

@@ -8,13 +8,13 @@ A *logical instance* is a static instance that an operator has added.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Set
+from collections.abc import Iterable, Mapping, Set
 from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
 from artemis.catalog.machines import machine_of
-from artemis.model import canonical
+from artemis.model import Instance, canonical
 from artemis.traffic.edits import (
     DeleteGroup,
     DeleteLink,
@@ -26,6 +26,7 @@ from artemis.traffic.edits import (
     PutLink,
     PutLogical,
     PutMembers,
+    PutMemory,
     PutRule,
     PutTags,
     ReleaseLink,
@@ -38,15 +39,19 @@ from artemis.traffic.model import (
     LinkChange,
     LogicalInstance,
     MemberChange,
+    RememberedRule,
     RouteRule,
+    RuleMemory,
     StaticMember,
 )
 from artemis.traffic.operation_log import OperationLog
+from artemis.traffic.routes import Routes, routes_of
 from artemis.traffic.table import Table, TableWithDeletions
+from artemis.traffic.weights import CANARY
 
 GroupEdit = PutGroup | DeleteGroup | PutTags | DeleteTags | PutMembers | DeleteMembers
 LinkEdit = PutLink | ReleaseLink | DeleteLink
-RuleEdit = PutRule | DeleteRule | LinkEdit
+RuleEdit = PutRule | DeleteRule | PutMemory | LinkEdit
 LogicalEdit = PutLogical | DeleteLogical
 RoutingEdit = GroupEdit | RuleEdit | LogicalEdit
 
@@ -67,12 +72,13 @@ class Routing:
     Only ``edit`` and ``Retention`` change them.
     """
 
-    __slots__ = ("_log", "groups", "logical", "next_ids", "rules")
+    __slots__ = ("_log", "groups", "logical", "memories", "next_ids", "rules")
 
     def __init__(self, log: OperationLog, next_ids: Mapping[str, int]) -> None:
         self._log = log
         self.groups = TableWithDeletions[GroupKey, Group]()
         self.rules = TableWithDeletions[ScopedName, RouteRule]()
+        self.memories: Table[ScopedName, RememberedRule] = Table()
         self.logical: Table[ScopedName, LogicalInstance] = Table()
         self.next_ids = dict(next_ids)
         """The next id of each kind of row."""
@@ -80,16 +86,31 @@ class Routing:
     @property
     def size_bytes(self) -> int:
         """Size of all encoded rows."""
-        return self.groups.size_bytes + self.rules.size_bytes + self.logical.size_bytes
+        return self.groups.size_bytes + self.rules.size_bytes + self.memories.size_bytes + self.logical.size_bytes
 
     @property
     def digest(self) -> int:
         """Sum of the checksums of all rows."""
-        return self.groups.digest + self.rules.digest + self.logical.digest
+        return self.groups.digest + self.rules.digest + self.memories.digest + self.logical.digest
 
     def checksum_of(self, service_id: str) -> int:
         """Sum of the checksums of the rows of one service (canonical id)."""
-        return sum(table.service_digests.get(service_id, 0) for table in (self.groups, self.rules, self.logical))
+        tables = self.groups, self.rules, self.memories, self.logical
+        return sum(table.service_digests.get(service_id, 0) for table in tables)
+
+    def memory_of(self, rule: RouteRule) -> RuleMemory | None:
+        """The stored memory of a rule. None if it is deleted, or has not changed since ``formats.RULE_MEMORY``."""
+        row = self.memories.get(key_of_rule(rule))
+        return None if row is None else row.memory
+
+    def is_by_name(self, rule: RouteRule) -> bool:
+        """Whether the weights of a rule apply to a group in all zones. Those of the canary rule always do."""
+        memory = self.memory_of(rule)
+        return canonical(rule.name) == CANARY or (memory is not None and memory.by_name)
+
+    def routes(self, rules: Iterable[RouteRule], logical: Iterable[Instance] = ()) -> Routes:
+        """The routes that these rules and logical instances of one service give."""
+        return routes_of(rules, self.groups, logical, self.is_by_name)
 
     def services(self) -> list[str]:
         """Canonical ids of all services that have a row, counting groups and rules marked as deleted."""
@@ -120,6 +141,8 @@ class Routing:
                 return self._put_rule(edit, by)
             case DeleteRule():
                 return self._delete_rule(edit, by)
+            case PutMemory():
+                return self._put_memory(edit)
             case PutLink() | ReleaseLink() | DeleteLink():
                 return self._edit_link(edit, by)
             case PutLogical() | DeleteLogical():
@@ -188,6 +211,14 @@ class Routing:
         if rule is not None and not rule.deleted:
             self._log.write(rule, by.operation, by)
             self.rules.put(key, replace(rule, deleted=True))
+            self.memories.drop(key)
+        return key.service_id
+
+    def _put_memory(self, edit: PutMemory) -> str:
+        key = ScopedName(canonical(edit.service_id), canonical(edit.name))
+        rule = self.rules.get(key)
+        if rule is not None and not rule.deleted:
+            self.memories.put(key, RememberedRule(key.service_id, key.name, edit.memory))
         return key.service_id
 
     def _edit_link(self, edit: LinkEdit, by: Author) -> str:
@@ -235,10 +266,14 @@ class Routing:
         return number
 
 
+def key_of_rule(rule: RouteRule) -> ScopedName:
+    return ScopedName(canonical(rule.service_id), canonical(rule.name))
+
+
 def row_key_of(edit: GroupEdit | RuleEdit) -> GroupKey | ScopedName:
     """The canonical key of the group or the rule that an edit changes. A link is a part of its rule."""
     match edit:
-        case PutRule() | DeleteRule():
+        case PutRule() | DeleteRule() | PutMemory():
             return ScopedName(canonical(edit.service_id), canonical(edit.name))
         case PutLink() | ReleaseLink() | DeleteLink():
             return ScopedName(canonical(edit.group.service_id), canonical(edit.rule))

@@ -32,6 +32,8 @@ SweepUnit = str | int
 """A unit of queued work: a canonical service id or a ``machine_bucket``. Each is queued at most once, which bounds the
 queue."""
 
+_SEARCHING_SERVICE = ("zone", "group", "whole-group")
+"""The kinds of targets for which all records of their service are searched."""
 _CAUSES: tuple[Cause, Cause] = ("pulled-out", "brought-back")
 
 
@@ -168,7 +170,7 @@ def candidates(target: Target, catalog: Catalog, *, derived: bool = True, worker
 
 def _fits(targets: Iterable[Target], catalog: Catalog, state: State) -> bool:
     """Whether the current entry has room to search ``targets``. Adds that work to ``state.work``."""
-    searched = {each.service_id if each.kind in ("zone", "group") else each: each for each in targets}
+    searched = {each.service_id if each.kind in _SEARCHING_SERVICE else each: each for each in targets}
     derived = state.log_format >= formats.WIDE_TARGETS
     workers = state.log_format >= formats.TARGET_ALIASES
     if workers:
@@ -186,10 +188,10 @@ def _fits(targets: Iterable[Target], catalog: Catalog, state: State) -> bool:
 def _matching(targets: Iterable[Target], catalog: Catalog, *, workers: bool) -> Iterator[tuple[Record, Instance]]:
     """Each record that a pull-out of ``targets`` may affect, once, with its instance. Searches each service once."""
     seen = set[int]()
-    zones: dict[str, set[str]] = {}
+    zones: dict[str, set[str | None]] = {}  # None stands for all zones
     for target in targets:
-        if target.kind in ("zone", "group"):
-            zones.setdefault(target.service_id, set()).add(target.zone_id)
+        if target.kind in _SEARCHING_SERVICE:
+            zones.setdefault(target.service_id, set()).add(None if target.kind == "whole-group" else target.zone_id)
             continue
         found: Sequence[Record]
         if target.kind == "server":
@@ -206,7 +208,7 @@ def _matching(targets: Iterable[Target], catalog: Catalog, *, workers: bool) -> 
             continue
         for record in service.all_records:
             instance = record.instance
-            if canonical(instance.zone_id) in zone_ids and record.lease_id not in seen:
+            if (None in zone_ids or canonical(instance.zone_id) in zone_ids) and record.lease_id not in seen:
                 yield record, instance
 
 

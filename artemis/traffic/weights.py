@@ -2,9 +2,9 @@
 
 The server's views, the operator's reports and the Python client all compute shares here, so they agree.
 
-A rule stores one weight for each group in each zone. The rule named ``canary`` adds up the weights of a group name, and
-that sum applies to the group's instances wherever they run. So a canary keeps its share when it gains or loses a zone.
-In any other rule, each zone of a group has its own weight.
+A rule stores one weight for each group in each zone. A rule *by name* adds up the weights of a group name, and that sum
+applies to the group's instances wherever they run. So a group keeps its share when it gains or loses a zone. The rule
+``canary`` is always by name. In a rule *by zone*, each zone of a group has its own weight.
 
 Within a group, instances divide its share by their own weights. The share of a group without serving instances goes
 to the other groups.
@@ -49,6 +49,7 @@ class Rule(NamedTuple):
 
     name: str
     groups: tuple[WeightedGroup, ...]
+    by_name: bool = False
 
 
 Pools = tuple[str, ...]
@@ -82,7 +83,7 @@ class TrafficSplit:
 
     def __init__(self, rule: Rule | None) -> None:
         groups = () if rule is None else rule.groups
-        self._by_name = rule is not None and canonical(rule.name) == CANARY
+        self._by_name = rule is not None and (rule.by_name or canonical(rule.name) == CANARY)
         self.weights: dict[str, int] = weights_by_name(groups) if self._by_name else {}
         """The weight of each pool."""
         self._names = set(self.weights)

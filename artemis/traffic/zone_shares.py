@@ -1,8 +1,8 @@
 """The share of requests that a route rule gives each group in each zone.
 
-Reports show these shares. Lookups need them for the rule named ``canary``, whose weights apply to a group across all
-zones: the Java SDK, and Python clients before 0.4.0, need a separate weight for each zone. Those are derived from the
-current instances for each lookup, so the stored rule does not have to change when a group gains or loses a zone.
+Reports show these shares. Lookups need them for a rule by name, whose weights apply to a group across all zones: the
+Java SDK, and Python clients before 0.11.0, need a separate weight for each zone. Those are derived from the current
+instances for each lookup, so the stored rule does not have to change when a group gains or loses a zone.
 """
 
 from __future__ import annotations
@@ -16,6 +16,10 @@ from artemis.model import Instance, canonical
 from artemis.traffic.model import GroupKey
 from artemis.traffic.routes import MEMBERS_MAX, Route, RoutedGroup
 from artemis.traffic.weights import WEIGHT_MAX, TrafficSplit, group_name, own_weight, weights_by_name
+
+_TOTALS = (100, WEIGHT_MAX)
+_TINY_SHARE = 1e-12
+"""Rounds to the smallest weight above 0."""
 
 
 class ZoneShares:
@@ -35,7 +39,7 @@ class ZoneShares:
         weight, keys = own_weight(instance), []
         for pool in self._split.add(instance, weight, is_failover=is_failover):
             key = self._linked.get(pool)
-            if key is None:  # the pool is a group name of the canary rule
+            if key is None:  # the pool is a group name of a rule by name
                 region_id, zone_id = canonical(instance.region_id), canonical(instance.zone_id)
                 key = GroupKey(canonical(instance.service_id), region_id, zone_id, pool)
                 if pool != group_name(instance) and len(guests := self._guests.setdefault(key, [])) < MEMBERS_MAX:
@@ -45,7 +49,7 @@ class ZoneShares:
         return keys
 
     def shares(self) -> dict[GroupKey, float]:
-        """The share of each group that has instances. The canary rule also covers zones that it does not list."""
+        """The share of each group that has instances. A rule by name also covers zones that it does not list."""
         if not self._split.pool_shares():
             return {}
         shares: dict[GroupKey, float] = {}
@@ -54,7 +58,7 @@ class ZoneShares:
         return shares
 
     def configured(self) -> dict[GroupKey, float]:
-        """The canary rule's shares if every group had instances.
+        """The shares of a rule by name if every group had instances.
 
         A group's share is split between its zones by their actual traffic, or, without traffic, by the stored weights.
         """
@@ -69,7 +73,11 @@ class ZoneShares:
         return shares
 
     def rebalanced(self) -> Route:
-        """The canary rule with weights for the zones in which its groups have instances now."""
+        """A rule by name with weights for the zones in which its groups have instances now.
+
+        They total 100 or 10,000, because clients may take another total for weights that version 0.3.0 has stored, and
+        leave zones out (``weights_by_name``).
+        """
         shares, stored = self.configured(), {group.key: group for group in self._rule.groups}
         total = sum(group.weight for group in stored.values())
         if not total:
@@ -78,9 +86,16 @@ class ZoneShares:
             key in stored and set(ids) <= set(stored[key].instance_ids) for key, ids in self._guests.items()
         )
         errors = [abs(group.weight / total - shares.get(key, 0)) for key, group in stored.items()]
-        if is_static and shares.keys() <= stored.keys() and max(errors) < 1 / WEIGHT_MAX:
-            return self._rule
-        weights = round_weights({key: share * WEIGHT_MAX for key, share in shares.items()})
+        if total in _TOTALS and is_static and shares.keys() <= stored.keys() and max(errors) < 1 / WEIGHT_MAX:
+            weights = {key: group.weight for key, group in stored.items() if group.weight}
+        else:
+            # A group may have no instances in a zone, but static members that register later. It needs a weight there,
+            # because 0 would tell clients to exclude the zone.
+            awaited = {key: _TINY_SHARE for key, group in stored.items() if group.weight and group.instance_ids}
+            weights = _with_exact_total(awaited | shares)
+        # Callers use the groups without a weight as a last resort, but only in the zones that the rule lists.
+        names = {key.name.strip() for key in weights}
+        weights |= {key: 0 for key, _, _ in self._classes if key.name.strip() not in names}
         return replace(self._rule, groups=tuple(self._groups_with(weights, stored)))
 
     def _groups_with(
@@ -93,10 +108,20 @@ class ZoneShares:
                 yield replace(group, weight=weights[key], instance_ids=instance_ids)
             elif not group.weight:
                 yield group
-            elif group.instance_ids:
-                # The group has no instances in this zone, but its static members may register later. Give it weight 1,
-                # because 0 would tell clients to exclude the zone.
-                yield replace(group, weight=1)
+
+
+def _with_exact_total(shares: Mapping[GroupKey, float]) -> dict[GroupKey, int]:
+    """Weights above 0 for shares above 0. They total 100 if that is exact, and otherwise 10,000."""
+    are_percentages = all(share >= 0.005 and abs(100 * share - round(100 * share)) < 1e-9 for share in shares.values())
+    total = _TOTALS[0] if are_percentages else _TOTALS[1]
+    weights = round_weights({key: share * total for key, share in shares.items()})
+    # The largest weights absorb the rounding errors, because that changes their shares least.
+    excess = sum(weights.values()) - total
+    for key in sorted(weights, key=weights.__getitem__, reverse=True):
+        taken = min(excess, weights[key] - 1)
+        weights[key] -= taken
+        excess -= taken
+    return weights
 
 
 def round_weights(exact: Mapping[GroupKey, float]) -> dict[GroupKey, int]:

@@ -16,7 +16,7 @@ from artemis.traffic import sweep
 from artemis.traffic.edits import Manage, ManageWithMinimum, PutLogical
 from artemis.traffic.model import Author, Target
 from tests.support.checks import TCP
-from tests.support.operating import ANN, Lab, member, succeeded
+from tests.support.operating import ANN, Lab, member, succeeded, transition
 from tests.support.regions import bring_back, pull_out
 from tests.support.replica import Replica, frozen_bytes, instance, register, unregister
 from tests.support.work import bytecodes
@@ -109,7 +109,7 @@ def test_effects_and_candidates_are_those_of_a_scan(seed, monkeypatch):
         target, was_out, is_out = random_target(rng), rng.random() < 0.3, rng.random() < 0.7
 
         def report(target=target, was_out=was_out, is_out=is_out):
-            effect = finish(effects.measure(registry, None, target, None, was_out=was_out, is_out=is_out))
+            effect = finish(effects.measure(registry, None, transition(target, was_out, is_out), None))
             return effect, finish(covers_any(registry, target))
 
         reported = report()
@@ -150,9 +150,7 @@ def test_the_work_of_a_drain_does_not_grow_with_the_service(target):
             assert finish(covers_any(replica.registry, target))
             for command, is_out in (ManageWithMinimum(pull_out(target), target, 1), True), (bring_back(target), False):
                 replica.propose(command)
-                effect = finish(
-                    effects.measure(replica.registry, None, target, None, was_out=not is_out, is_out=is_out)
-                )
+                effect = finish(effects.measure(replica.registry, None, transition(target, not is_out, is_out), None))
                 assert effect.services[0].changed
 
         drain()  # builds the index

@@ -71,7 +71,7 @@ from artemis.teams.model import Team
 from artemis.teams.part import EditTeams
 from artemis.traffic import edits
 from artemis.traffic.edits import Manage, ManageWithMinimum, SetRetention
-from artemis.traffic.model import Author, GroupKey, LogBounds, Target
+from artemis.traffic.model import Author, GroupKey, LogBounds, RuleMemory, Target
 from artemis.traffic.routes import ACTIVE, WEIGHTED
 from artemis.transactions import Transaction
 from tests.support.replica import instance, register, unregister
@@ -160,6 +160,10 @@ def pull_outs(name, registry):
         edits.PutGroup(group, "", None, ACTIVE, create_only=True), *(edits.Begin(each, name) for each in targets)
     )
     yield manage(*map(edits.End, targets))
+    yield manage(
+        edits.PutGroup(group, "", None, ACTIVE), edits.Begin(group.target, name), edits.Widen(group.target, name)
+    )
+    yield manage(edits.End(group.target.in_all_zones))
     machine, expiring = Target("server", "lab", name=name), GroupKey(name, "lab", name, "expiring")
     yield ManageWithMinimum(manage(edits.Begin(machine, name, for_ms=1_000)), machine, 1)
     yield manage(edits.PutGroup(expiring, "", None, ACTIVE), edits.Begin(expiring.target, name, for_ms=1_000))
@@ -168,6 +172,7 @@ def pull_outs(name, registry):
 def rules(name, registry):
     release = GroupKey("lasting", "lab", "z1", name)
     yield manage(*weigh(GroupKey(name, "lab", name, name), 1), *weigh(release, 1))
+    yield manage(edits.PutMemory(name, "canary", RuleMemory(by_name=True, withdrawn=(name,))))
     yield manage(edits.DeleteRule(name, "canary"), edits.DeleteLink("canary", release))
     yield manage(edits.PutLogical(instance(f"{name}-static", name), name))
     yield manage(edits.DeleteLogical(f"{name}-static", name))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import cached_property
 
 from artemis.api.config.settings import HttpSettings
+from artemis.api.service.traffic.effects import Transition
 from tests.support.http import Api
 from tests.support.loopback import LoopbackCluster
 
@@ -67,6 +68,10 @@ def succeeded(response):
     content = response.json()
     assert content.pop("response_status", {}).get("status") == "success", response.text
     return content
+
+
+def transition(target, was_out, is_out):
+    return Transition(target, was_out, is_out, {target: was_out}, {target: is_out})
 
 
 def warnings_of(effect):

@@ -16,9 +16,8 @@ from artemis.api.protocols.admin.traffic import Name, RuleChange, intent_of
 from artemis.api.protocols.common.bodies import parse_body, to_fields
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
-from artemis.api.service.traffic.rollbacks import ROLLBACK
-from artemis.api.service.traffic.rule_history import RELEASE, STAGE
 from artemis.api.service.traffic.rule_plans import CanaryShare, GroupWeight
+from artemis.traffic.model import RELEASE, ROLLBACK, STAGE
 
 GROUPS_MAX = 100
 
@@ -30,16 +29,16 @@ class SetRule(RuleChange, frozen=True, kw_only=True, forbid_unknown_fields=True)
     canary: CanaryShare | UnsetType = UNSET
     stage: Annotated[bool, Meta(description="The weights take effect only after `release`.")] = False
     # Unset by default, so that the fingerprint of a request without it is the same in every release.
-    force: Annotated[bool, Meta(description="Discard weights that are staged.")] | UnsetType = UNSET
+    force: (
+        Annotated[bool, Meta(description="Accept a group that has no instance and never had a share.")] | UnsetType
+    ) = UNSET
 
 
 class PromoteGroup(RuleChange, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The group that gets all requests at the end of a rollout."""
 
     group_id: Name
-    force: Annotated[
-        bool, Meta(description="Discard weights that are staged, and accept a group without an available instance.")
-    ] = False
+    force: Annotated[bool, Meta(description="Accept a group without an available instance.")] = False
 
 
 class RollBackRule(RuleChange, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -68,8 +68,10 @@ MinAvailable = (
     ]
     | UnsetType
 )
-_FOUND_BY_NODE = "If omitted or empty, the node finds it. Required if there are several."
-Region = Annotated[str, Meta(description=_FOUND_BY_NODE)] | UnsetType
+Region = (
+    Annotated[str, Meta(description="If omitted or empty, the node finds it. Required if there are several.")]
+    | UnsetType
+)
 
 
 class OneInstance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -97,10 +99,13 @@ class ServiceZone(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
 
 class ServiceGroup(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """All instances of a service in one zone that name this group. Those that name none are in `default`."""
+    """The instances of a service that name this group, in one zone or in all. Those that name none are in `default`."""
 
     service_id: Name
-    zone_id: Annotated[str, Meta(description=_FOUND_BY_NODE)] = ""
+    zone_id: Annotated[str, Meta(description="Empty for instances without a zone.")] | UnsetType = UNSET
+    all_zones: Annotated[bool, Meta(description="Instead of `zone_id`: wherever it runs, also later.")] | UnsetType = (
+        UNSET
+    )
     group_id: Name
     region_id: Region = UNSET
 
@@ -267,6 +272,10 @@ def _target(target: OneInstance | Machine | ServiceZone | ServiceGroup) -> Targe
                 raise bad_request("zone: must have either service_id, or all_services set to true")
             return Target("zone", region_id, "" if target.service_id is UNSET else target.service_id, target.zone_id)
         case ServiceGroup():
+            if (target.zone_id is UNSET) != (target.all_zones is True):
+                raise bad_request("group: must have either zone_id, or all_zones set to true")
+            if target.zone_id is UNSET:
+                return Target("whole-group", region_id, target.service_id, name=target.group_id)
             return Target("group", region_id, target.service_id, target.zone_id, target.group_id)
 
 

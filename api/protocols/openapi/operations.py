@@ -26,7 +26,7 @@ from artemis.api.service.reports.inventory import ServiceCounts
 from artemis.api.service.reports.machines import MachineCounts
 from artemis.api.service.teams.service import ListedTeam
 from artemis.api.service.traffic.effects import Effect
-from artemis.api.service.traffic.rules import RuleEffect
+from artemis.api.service.traffic.rule_reports import RuleEffect
 from artemis.api.service.traffic.shares import RuleShares
 
 Example = Mapping[str, object]
@@ -573,8 +573,9 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "setRule",
             "Create a route rule, or change its weights",
-            "The weights take effect at once and together, unless `stage` is true. Refused if that would discard "
-            "staged weights, unless `force` is true or a group gets the weight 0.",
+            "The weights take effect at once and together, unless `stage` is true. Without `force`, refused "
+            "if most of the weight goes to groups that have no instance and never had a share, or if a share of 0 for "
+            "such a group has no effect.",
             _RULE_CHANGED,
             _rule_example("default 100%", 10, 1.0),
             _WRITE,
@@ -585,7 +586,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             "promoteGroup",
             "Finish a rollout",
             "Gives one group all requests, and ends the rollback pull-outs of groups without instances. Refused if the "
-            "group has no available instance or the rule has staged weights, unless `force` is true.",
+            "group has no available instance, unless `force` is true.",
             _RULE_CHANGED,
             _rule_example("default 100%", 100, 1.0),
             _WRITE,
@@ -606,7 +607,8 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "rollBackRule",
             "Withdraw a canary, or restore the previous weights",
-            "A group that is withdrawn stays pulled out until a request names it, or undoes that rollback.",
+            "A group that is withdrawn stays pulled out until a request names it, or undoes that rollback. It is "
+            "refused unless another group has a serving instance.",
             _RULE_CHANGED,
             _rule_example("default 100%", 10, 1.0),
             _WRITE,

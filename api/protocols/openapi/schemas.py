@@ -180,7 +180,10 @@ RegisteredInstance = derive(
     model.Instance,
     InstanceState,
     required=" ".join(
-        ("service_id instance_id port", *(set(InstanceState._fields) - {"permanent", "imported_from", "team"}))
+        (
+            "service_id instance_id port",
+            *(set(InstanceState._fields) - {"permanent", "imported_from", "team", "only_rolled_back"}),
+        )
     ),
     omit="health",
     port=Port,
@@ -333,7 +336,7 @@ class Change(Struct):
     change_type: model.ChangeType
     change_time: Millis
     instance: Instance
-    because: model.Cause | None = None
+    because: Literal[model.Cause, "zones"] | None = None
 
 
 class Zone(Struct):

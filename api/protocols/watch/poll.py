@@ -5,6 +5,7 @@
 ``naming``: ``snake`` or ``camel``. Other parameters are HTTP 400: a misspelled filter would otherwise watch everything.
 
 Changes of the type ``reload`` (the routes of a service changed) are only for requests with ``x-artemis-reloads: true``.
+One with ``because: zones`` has the revision of the change before it, which may have changed derived zone weights.
 
 The response has ``changes`` and the ``revision`` to continue from, also without changes. If changes after ``since`` are
 no longer retained, ``compacted`` is true and ``oldest`` is the oldest revision that works. The client then reads the

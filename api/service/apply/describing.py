@@ -40,15 +40,15 @@ from artemis.api.common.text import share_text
 from artemis.api.service.apply.excerpts import excerpts
 from artemis.api.service.apply.variables import StoredSecrets
 from artemis.api.service.registration import input_warnings
+from artemis.api.service.traffic.rule_weights import released_weights
 from artemis.checks.definitions import INSTANCE_CHECKS_MAX, CheckDefinition
 from artemis.keys.model import KeyEntry
 from artemis.model import Instance, Record, canonical
 from artemis.part import Command
 from artemis.regions.failover import Policy
 from artemis.teams import model as teams
-from artemis.traffic.model import GroupKey, RouteRule
-from artemis.traffic.routes import fixed_weight
-from artemis.traffic.weights import CANARY, WEIGHT_MAX, WeightedGroup, weights_by_name
+from artemis.traffic.model import RouteRule
+from artemis.traffic.weights import WEIGHT_MAX, WeightedGroup, weights_by_name
 
 SHOWN_CHARACTERS_MAX = 2_000
 SHOWN_FIELDS_MAX = 100
@@ -160,21 +160,16 @@ def key_without_secret(entry: KeyEntry, secrets: StoredSecrets) -> Key:
     return describe_entry(entry)
 
 
-def released_weights(rule: RouteRule) -> dict[GroupKey, int]:
-    """The weights of a rule that are in effect, by group."""
-    return {link.group: fixed_weight(link.weight) for link in rule.links}
-
-
-def describe_rule(rule: RouteRule) -> Rule:
+def describe_rule(rule: RouteRule, *, is_by_name: bool) -> Rule:
     """The definition of a rule.
 
-    The weights of the canary rule apply to all zones, so its definition lists zones only if some are excluded.
+    The weights of a rule by name apply to all zones, so its definition lists zones only if some are excluded.
     """
     weights = released_weights(rule)
     by_name = weights_by_name(WeightedGroup(key.path, key.name, weight) for key, weight in weights.items())
     excludes_zones = any(by_name[key.name] and not weight for key, weight in weights.items())
     sums = Counter[tuple[str, str | None]]()
-    if canonical(rule.name) == CANARY and not excludes_zones:
+    if is_by_name and not excludes_zones:
         sums.update({(name, None): weight for name, weight in by_name.items()})
     else:
         for key, weight in weights.items():

@@ -289,7 +289,7 @@ def _rule(rule: RouteRule, routing: Routing) -> Definition | str:
         return "it is inactive, or one of its groups is"
     if rule.strategy != WEIGHTED or any(group.members for group in groups):
         return "it has another strategy, or groups with static members"
-    definition = describe_rule(rule)
+    definition = describe_rule(rule, is_by_name=routing.is_by_name(rule))
     if not any(group.weight for group in definition.groups) or len(definition.groups) > GROUPS_MAX:
         return f"it has no weights, or more than {GROUPS_MAX} groups"
     return definition

@@ -39,7 +39,7 @@ from artemis.api.service.apply.describing import (
     difference,
     foreign_protocol,
 )
-from artemis.api.service.apply.rule_weights import new_weights, wanted_weights, without_rolled_back
+from artemis.api.service.apply.rule_weights import new_split, wanted_weights, without_rolled_back
 from artemis.api.service.apply.variables import (
     FilledChecks,
     kept_secret,
@@ -56,9 +56,10 @@ from artemis.api.service.reports.hiding_nodes import HidingNodes
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 from artemis.api.service.teams.service import TeamService
 from artemis.api.service.traffic.edit_limits import bounded_edits, check_cost
-from artemis.api.service.traffic.rollbacks import Rollbacks
-from artemis.api.service.traffic.rule_plans import Planner, drains, nonzero
-from artemis.api.service.traffic.rules import STAGED_WEIGHTS, RuleService, keeping_out
+from artemis.api.service.traffic.rule_memory import memory_edits
+from artemis.api.service.traffic.rule_plans import Planner, planner_for
+from artemis.api.service.traffic.rule_weights import Split, nonzero
+from artemis.api.service.traffic.rules import RuleService, refuse_unknown_group
 from artemis.api.service.validation import Extras, InstanceSpec, ItemFailure, WritePolicy, WriteValidator
 from artemis.apply.ownership import ACCESS_KINDS, ObjectRef
 from artemis.catalog.alarms import node_name_of
@@ -78,7 +79,7 @@ from artemis.teams.part import EditTeams
 from artemis.traffic.edits import DeleteRule, Manage
 from artemis.traffic.model import Author, GroupKey, RouteRule
 from artemis.traffic.routing import ScopedName
-from artemis.traffic.weights import CANARY, group_name
+from artemis.traffic.weights import group_name
 
 _POLICY = WritePolicy()
 
@@ -111,7 +112,7 @@ class ObjectPlanner:
         *,
         force: bool,
     ) -> None:
-        """``access`` is None unless the caller is an admin. ``force`` discards staged weights."""
+        """``access`` is None unless the caller is an admin. ``force`` accepts unknown groups in rules."""
         self._force = force
         self._access = access
         self._is_admin = access is not None
@@ -208,7 +209,8 @@ class ObjectPlanner:
             case "instance":
                 return Unregister((ref.instance_key,))
             case "rule":
-                edits = keeping_out([DeleteRule(ref.service_id, ref.name)], await self._rule_planner(ref, None), {})
+                planner = await self._rule_planner(ref, None)
+                edits = planner.keeping_out([DeleteRule(ref.service_id, ref.name)], Split({}, by_name=False))
                 return Manage(tuple(edits), self._by)
             case "primary":
                 return SetElection(ref.service_id, enabled=False)
@@ -272,7 +274,6 @@ class ObjectPlanner:
         stored = None if stored is None or stored.deleted else stored
         planner = await self._rule_planner(ref, stored)
         sizes = planner.registered
-        is_drain = drains(wanted_weights(rule), planner.current)
         rule, rolled_back = without_rolled_back(rule, planner.rollbacks.names)
         warnings = [
             f"group {shown(name)} was rolled back; it stays out with weight 0 until bring-back and another apply"
@@ -282,41 +283,44 @@ class ObjectPlanner:
             if stored is None:
                 raise InvalidInput("groups", "every group with a weight was rolled back; bring one back first")
             return Comparison(warnings=warnings)
-        weights = new_weights(rule, stored, planner)
-        if weights is None:
+        split = new_split(rule, stored, planner)
+        if split is None:
             return Comparison(warnings=warnings)
-        if planner.discards_staged(weights):
-            if not (self._force or is_drain):
+        if not self._force:
+            try:
+                await refuse_unknown_group(planner, wanted_weights(rule), split)
+            except Rejected as exc:
                 # Only ``artemis apply`` sends this request, and it prints each problem as it is.
-                cause = f"the rule {shown(rule.name)} {STAGED_WEIGHTS}"
-                raise Rejected(with_advice(cause, "staged-weights", "command"))
-            warnings.append("this discards the staged weights of the rule")
+                raise Rejected(with_advice(exc.message, exc.reason_code, "command")) from None
+        if discarded := planner.discarded(split):
+            warnings.append(f"this {discarded}")
 
         names = {key.name for key in sizes}
         for group in rule.groups:
             if group.weight and canonical(group.group_id) not in names:
                 warnings.append(f"no instance is in group {shown(group.group_id)}")
-        if not sizes and ref.name != CANARY and any(group.zone_id is None for group in rule.groups):
+        if not sizes and not split.by_name and any(group.zone_id is None for group in rule.groups):
             warnings.append("its zones are unknown until it has instances; apply it again then, or give zone_id")
         # An automated apply must not undo an operator's rollback, so it ends no pull-out.
-        for key in nonzero(weights):
-            if key in planner.rollbacks.pulled_out:
+        for key in nonzero(split.weights):
+            if key in planner.rollbacks.zones_out:
                 warnings.append(f"group {shown(key.name)} was rolled back; it stays out until bring-back")
-        edits = await self._services.rules.weight_edits(rule.service_id, rule.name, weights, planned=sizes)
-        step = Manage(bounded_edits(keeping_out(edits, planner, weights)), self._by)
+        edits = await self._services.rules.weight_edits(rule.service_id, rule.name, split.weights, planned=sizes)
+        step = Manage(bounded_edits(planner.keeping_out(edits, split)), self._by)
         check_cost(step, traffic)
+        memories = await memory_edits(self._registry, step.edits, self._by, by_name=split.by_name)
+        step = Manage((*step.edits, *memories), self._by)
         warnings = list(dict.fromkeys(warnings))  # a rolled-back group has added the same warning for each zone
 
         if stored is None:
             return Comparison(step, difference(None, rule), warnings)
-        fields = difference(describe_rule(stored), rule)
+        fields = difference(describe_rule(stored, is_by_name=planner.current.by_name), rule)
         if not fields:  # the shares are right, but the rule is inactive or lacks a zone
             fields = [FieldChange("applies to", "some zones", "all zones")]
         return Comparison(step, fields, warnings)
 
     async def _rule_planner(self, ref: ObjectRef, stored: RouteRule | None) -> Planner:
-        rollbacks = Rollbacks(self._registry.traffic, ref.service_id)
-        planner = Planner(ref.service_id, self._home_region, ref.name, stored, rollbacks)
+        planner = await planner_for(self._registry, ref.service_id, self._home_region, ref.name, stored)
         planner.registered = await self._count_groups(ref.service_id)
         return planner
 

@@ -3,8 +3,9 @@
 A definition gives each group one weight. A stored rule splits that weight among the group's zones, in proportion to
 their instance counts, which change all the time. So a rule matches if each group has the right total share.
 
-In a rule other than ``canary``, a group without ``zone_id`` gets weights only for the zones in which it has instances.
-When it gains a zone, the rule no longer matches, and the next apply updates it.
+A definition without zones makes a rule by name, so it does not match a rule by zone, and the reverse. In a rule by
+zone, a group without ``zone_id`` gets weights only for the zones in which it has instances. When it gains a zone, the
+rule no longer matches, and the next apply updates it.
 """
 
 from __future__ import annotations
@@ -14,12 +15,12 @@ from collections.abc import Container, Mapping
 from msgspec.structs import replace
 
 from artemis.api.common.apply.definitions import Group, Rule
-from artemis.api.service.apply.describing import describe_rule, released_weights
-from artemis.api.service.traffic.rule_plans import GroupWeight, Planner, Weights, nonzero
+from artemis.api.service.apply.describing import describe_rule
+from artemis.api.service.traffic.rule_plans import GroupWeight, Planner
+from artemis.api.service.traffic.rule_weights import Split, Weights, nonzero
 from artemis.model import canonical
 from artemis.traffic.model import GroupKey, RouteRule
 from artemis.traffic.routes import is_active
-from artemis.traffic.weights import CANARY
 
 
 def wanted_weights(rule: Rule) -> list[GroupWeight]:
@@ -27,28 +28,22 @@ def wanted_weights(rule: Rule) -> list[GroupWeight]:
     return [GroupWeight(each.group_id, each.weight, each.zone_id) for each in rule.groups]
 
 
-def new_weights(rule: Rule, stored: RouteRule | None, planner: Planner) -> Weights | None:
+def new_split(rule: Rule, stored: RouteRule | None, planner: Planner) -> Split | None:
     """The weights to store, or None if the rule matches. ``planner`` has the instances that exist after the apply."""
-    sizes = planner.registered
-    # Keep the zones of the stored rule, but zero their weights, so that a group missing from the definition gets none.
-    planner.current = dict.fromkeys(planner.current, 0)
-    weights = planner.for_groups(wanted_weights(rule))
+    split, current = planner.for_groups(wanted_weights(rule), is_complete=True), planner.current
     if stored is None or not is_active(stored.status):
-        return weights
-    current = released_weights(stored)
-    if nonzero(weights) == nonzero(current):
+        return split
+    if split.by_name == current.by_name and nonzero(split.weights) == nonzero(current.weights):
         return None
-    if not _covers_zones(rule, current, sizes):
-        return weights
-    return None if rule.groups == describe_rule(stored).groups or _has_shares(rule, current) else weights
+    if not _covers_zones(rule, current, planner.registered):
+        return split
+    if rule.groups == describe_rule(stored, is_by_name=current.by_name).groups:
+        return None
+    return None if split.by_name == current.by_name and _has_shares(rule, current.weights) else split
 
 
 def without_rolled_back(rule: Rule, rolled_back: Container[str]) -> tuple[Rule, list[str]]:
-    """The definition with a weight of 0 for groups that were rolled back, and the names of those that lose a weight.
-
-    A rollback drains only the zones that the group had at the time, so a weight would send requests to its instances in
-    any other zone.
-    """
+    """The definition with a weight of 0 for groups that were rolled back, and the names of those that lose a weight."""
     losing = [group for group in rule.groups if group.weight and canonical(group.group_id).strip() in rolled_back]
     if not losing:
         return rule, []
@@ -61,14 +56,14 @@ def _includes(group: Group, key: GroupKey) -> bool:
     return in_zone and canonical(group.group_id) == key.name
 
 
-def _covers_zones(rule: Rule, current: Weights, sizes: Mapping[GroupKey, int]) -> bool:
+def _covers_zones(rule: Rule, current: Split, sizes: Mapping[GroupKey, int]) -> bool:
     """Whether each group with a weight gets requests in all of its zones.
 
-    The canary rule also applies to zones for which it stores no weight.
+    A rule by name also applies to zones for which it stores no weight.
     """
-    unlinked_weight = 1 if canonical(rule.name) == CANARY else 0
+    unlinked_weight = 1 if current.by_name else 0
     everywhere = {canonical(group.group_id) for group in rule.groups if group.weight and group.zone_id is None}
-    return all(current.get(key, unlinked_weight) for key in sizes if key.name in everywhere)
+    return all(current.weights.get(key, unlinked_weight) for key in sizes if key.name in everywhere)
 
 
 def _has_shares(rule: Rule, current: Weights) -> bool:

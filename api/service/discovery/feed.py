@@ -26,6 +26,7 @@ from artemis.access.actor import Actor
 from artemis.api.load.grid import on_grid
 from artemis.api.load.limits import ResourceLimits
 from artemis.api.load.queue import Account, Client
+from artemis.api.service.discovery.zone_reloads import with_zone_reloads
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import chunks
 from artemis.api.service.waiters import TIMER_S, SharedTimers, WaiterIndex
@@ -362,6 +363,7 @@ class Subscription:
         "_waiter",
         "actor",
         "client",
+        "gets_zone_reloads",
         "grid_s",
         "hidden",
         "is_internal",
@@ -394,6 +396,8 @@ class Subscription:
         """True if the node itself has subscribed. Such a subscription is not listed as a watcher."""
         self.is_passive = False
         """True if something else follows the changes for this subscriber, and interrupts it. It gets only bookmarks."""
+        self.gets_zone_reloads = False
+        """Whether batches include the reloads of ``with_zone_reloads``."""
         self.grid_s = 0.0
         """If not 0, waits end at a multiple of this, so that many subscribers share one wake-up of the process."""
         self.regions = regions
@@ -547,7 +551,7 @@ class Subscription:
         single = feed._single
         if single and single.revision == self._position + 1 and single.changes[0].service_id in (self.services or ()):
             self._position = single.revision
-            return single
+            return self._with_zone_reloads(single)
         changes = feed._read(self._position, self.services, self._sources, hidden=self.hidden)
         if isinstance(changes, Compacted):
             return Behind(changes.oldest)
@@ -556,9 +560,15 @@ class Subscription:
         if not self._reloads:
             changes = [change for change in changes if change.type != "reload"]
         if changes:
-            return self._take_batch(changes, feed._waiters.revision)
+            return self._with_zone_reloads(self._take_batch(changes, feed._waiters.revision))
         self._become_idle()
         return None
+
+    def _with_zone_reloads(self, batch: ChangeBatch) -> ChangeBatch:
+        if not self.gets_zone_reloads:
+            return batch
+        changes = with_zone_reloads(self._feed._node.registry, batch.changes)
+        return batch if changes is batch.changes else ChangeBatch(tuple(changes), batch.revision)
 
     def _become_idle(self) -> None:
         feed = self._feed

@@ -83,6 +83,7 @@ class WatchService:
         with self._feed.subscribe(
             since, services, client, reloads=reloads, regions=regions, actor=actor
         ) as subscription:
+            subscription.gets_zone_reloads = reloads
             self._open.add(subscription)
             try:
                 yield subscription

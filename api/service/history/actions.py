@@ -29,7 +29,7 @@ from artemis.model import canonical
 from artemis.regions.commands import ALL_SERVICES
 from artemis.registry import Registry
 from artemis.traffic.forgotten import ForgottenRows
-from artemis.traffic.model import PULL_OUT, FailoverChange, GroupOperation, LinkChange, LogRow, RouteRule, Target
+from artemis.traffic.model import PULL_OUT, FailoverChange, LinkChange, LogRow, RouteRule
 from artemis.traffic.weights import CANARY, WeightedGroup, is_hundred_percent, weights_by_name
 
 _RULE_EVENTS: dict[str, RuleEventName] = {
@@ -142,7 +142,7 @@ def action_rows(log: Iterable[tuple[int, LogRow]], names: RouteNames) -> Iterato
             yield ActionRow(Row(row.by.at_ms, LOG_ROW, number, _COLLAPSED, event), ActionId(row.by.at_ms, number))
             continue
         rule = _rule_of(row, names)
-        if rule is None and target_of(row) is None:  # an event needs a target, or the service of its rule
+        if rule is None and row.target is None:  # an event needs a target, or the service of its rule
             continue
         if action is None or not _continues(action, row, rule):
             yield from _rows_of(action)
@@ -168,7 +168,7 @@ def _rows_of(action: _Action | None) -> Iterator[ActionRow]:
         event = RuleEvent(action.rule_event, rule.service_id, rule.name, action.weights_text() or None, *author)
         yield ActionRow(Row(by.at_ms, LOG_ROW, first, _COLLAPSED, event), action_id)
     for number, row in zip(action.numbers, action.rows, strict=True):
-        if (target := target_of(row)) is not None:
+        if (target := row.target) is not None:
             name: Literal["pull-out", "bring-back"] = "bring-back" if row.complete else "pull-out"
             operation = None if row.operation == PULL_OUT else row.operation
             flags = Flag.ACTIONS if number == first else _EXPANDED
@@ -188,19 +188,13 @@ def _policy_event(row: LogRow, change: FailoverChange) -> PolicyEvent:
     return PolicyEvent(name, service_id, detail, by.operator_id, by.reason, by.address or None, by.actor)
 
 
-def target_of(row: LogRow) -> Target | None:
-    """What a row pulled out or brought back, if it did."""
-    subject = row.subject.target if isinstance(row.subject, GroupOperation) else row.subject
-    return subject if isinstance(subject, Target) else None
-
-
 def _continues(action: _Action, row: LogRow, rule: RouteRule | None) -> bool:
     """Whether ``row`` belongs to the same request and subject as the rows of ``action``."""
-    first, target = action.rows[0], target_of(row)
+    first, target = action.rows[0], row.target
     if row.by != first.by:
         return False
     if action.rule is None:
-        return target is not None and (target, row.complete) == (target_of(first), first.complete)
+        return target is not None and (target, row.complete) == (first.target, first.complete)
     if rule is not None:
         return rule.id == action.rule.id
     # A rule action can include rows about targets: a rollback pulls groups out, and a new weight brings them back.

@@ -9,7 +9,6 @@ from artemis.api.common.integers import INT64_MAX
 from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.event_filters import EventFilter
 from artemis.api.service.history import schema
-from artemis.api.service.history.actions import target_of
 from artemis.api.service.history.model import (
     NO_FLAGS,
     Event,
@@ -159,7 +158,7 @@ class Matcher:
             return True
         if isinstance(row.subject, RouteRule):
             return canonical(row.subject.service_id) == service_id
-        if (target := target_of(row)) is None:
+        if (target := row.target) is None:
             return True
         location = schema.location_of(target)
         return canonical(target.service_id) == service_id if location is None else location in self.locations

@@ -548,4 +548,5 @@ def _target_text(target: Target) -> str:
         "server": f"machine {target.name}",
         "zone": f"zone {target.zone_id!r}" + (", for all services," if target.is_whole_zone else ""),
         "group": f"group {target.name!r}",
+        "whole-group": f"group {target.name!r}, in all zones,",
     }[target.kind]

@@ -41,7 +41,7 @@ from artemis.catalog.worker_ids import configured_id, worker_prefix
 from artemis.errors import InvalidInput
 from artemis.model import Instance, InstanceHealth, Record, canonical, is_serving
 from artemis.teams.model import NO_TEAM
-from artemis.traffic.model import DEFAULT_GROUP
+from artemis.traffic.model import DEFAULT_GROUP, ROLLBACK
 
 ROWS_MAX = 1_000
 
@@ -179,6 +179,8 @@ class InstanceState(NamedTuple):
     """The region of an imported or failover instance. It has no lease here, so all its times are 0."""
     team: str | UnsetType = UNSET
     """The team that owns its service."""
+    only_rolled_back: bool | UnsetType = UNSET
+    """It would be available but for the rollback of its group."""
 
 
 class InventoryService:
@@ -404,7 +406,14 @@ class InventoryService:
             routing_state=state.value,
             imported_from=record.imported_from or UNSET,
             team=self._team(record.service_id),
+            only_rolled_back=(state is State.PULLED_OUT and self._is_only_rolled_back(view, record, instance)) or UNSET,
         )
+
+    def _is_only_rolled_back(self, view: ServiceView, record: Record, instance: Instance) -> bool:
+        if record.failing or record.drained or record.lease_id in view.held or not is_serving(instance):
+            return False
+        hiding = self._node.registry.traffic.hiding(instance, record.key)
+        return {each.name for row in hiding for each in row.operations} == {ROLLBACK}
 
     def _is_unhealthy(self, record: Record, *, with_warnings: bool = False) -> bool:
         """Whether an instance fails a check, or is listed but not available. A pull-out is not a problem."""

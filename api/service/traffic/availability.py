@@ -87,6 +87,8 @@ def describe(target: Target) -> str:
             return f"zone {shown(target.zone_id)} of {'all services' if target.is_whole_zone else service}"
         case "group":
             return f"group {shown(target.name)} of {service} in zone {shown(target.zone_id)}"
+        case "whole-group":
+            return f"group {shown(target.name)} of {service}"
 
 
 async def availability_of(

@@ -15,8 +15,10 @@ from artemis.traffic.edits import (
     PutGroup,
     PutLink,
     PutLogical,
+    PutMemory,
     PutRule,
     ReleaseLink,
+    Widen,
 )
 from artemis.traffic.model import Author
 
@@ -29,12 +31,12 @@ def audit_details(edits: Iterable[Edit], by: Author) -> dict[str, object]:
 def _subject(edit: Edit) -> str:
     """The kind of row that ``edit`` changes and its key, such as ``rule orders/canary``."""
     match edit:
-        case Begin(target=target) | End(target=target):
+        case Begin(target=target) | End(target=target) | Widen(target=target):
             parts = (target.service_id, target.region_id, target.zone_id, target.name)
             return f"{target.kind} {'/'.join(filter(None, parts))}"
         case PutGroup() | DeleteGroup():
             return f"group {edit.key.path}"
-        case PutRule() | DeleteRule():
+        case PutRule() | DeleteRule() | PutMemory():
             return f"rule {edit.service_id}/{edit.name}"
         case PutLink() | ReleaseLink() | DeleteLink():
             return f"group {edit.group.path} of rule {edit.rule}"

@@ -32,6 +32,7 @@ from artemis.traffic.edits import (
     PutLogical,
     PutMembers,
     ReleaseLink,
+    Widen,
 )
 from artemis.traffic.model import Group, GroupKey, RouteRule, Target
 from artemis.traffic.part import Traffic
@@ -160,7 +161,7 @@ def _written(command: Manage, traffic: Traffic) -> Iterator[int]:
 def _row_of(edit: Edit, traffic: Traffic) -> tuple[Target | ScopedName | GroupKey, object]:
     """The key of the row that ``edit`` changes, and the current row if the edit rewrites it."""
     match edit:
-        case Begin() | End():
+        case Begin() | End() | Widen():
             target = edit.target.canonical
             return target, traffic.operations.get(target)
         case PutLogical() | DeleteLogical():

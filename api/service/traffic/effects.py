@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import aclosing
 from itertools import chain, islice
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NamedTuple
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
@@ -25,7 +25,6 @@ from artemis.model import Instance, canonical
 from artemis.regions.ids import plain_id
 from artemis.registry import Registry
 from artemis.traffic.model import Target
-from artemis.traffic.routes import routes_of
 from artemis.traffic.weights import Pools, TrafficSplit, own_weight
 from artemis.traffic.zone_shares import ZoneShares
 
@@ -117,7 +116,7 @@ class _ServiceTally:
         self._target, self._is_out = target, is_out
         self._covered = self._changed = self._listed = 0
         self._before, self._after = AvailableCount(), AvailableCount()
-        rules = routes_of(routing.rules.of_service(canonical(service_id))[:WARNINGS_MAX], routing.groups, ()).rules
+        rules = routing.routes(routing.rules.of_service(canonical(service_id))[:WARNINGS_MAX]).rules
         self._routed = [(rule, ZoneShares(rule), ZoneShares(rule)) for rule in rules]
         """Each route rule, with the available instances of its groups before and after the change."""
         self._splits = [TrafficSplit(rule.weighted) for rule in rules]
@@ -231,16 +230,23 @@ class _CoveredServices:
         return ", ".join(parts) or "no registered instance"
 
 
+class Transition(NamedTuple):
+    """What a pull-out or a bring-back does to its target."""
+
+    target: Target
+    was_out: bool
+    is_out: bool
+    before: Mapping[Target, bool]
+    after: Mapping[Target, bool]
+    """Whether each part of the target is out. That is the target itself, or the zones of a whole group."""
+
+
 async def measure(
-    registry: Registry,
-    filters: DiscoveryFilters | None,
-    target: Target,
-    scope: ServiceScope | None,
-    *,
-    was_out: bool,
-    is_out: bool,
+    registry: Registry, filters: DiscoveryFilters | None, change: Transition, scope: ServiceScope | None
 ) -> Effect:
-    """Compare what clients get with ``target`` in its old and its new state, and all else as it is now."""
+    """Compare what clients get with a target in its old and its new state, and all else as it is now."""
+    target, was_out, is_out = change.target, change.was_out, change.is_out
+    assumptions = [{part.canonical: out for part, out in parts.items()} for parts in (change.before, change.after)]
     key = target.canonical
     services = _CoveredServices()
     urgent: list[TrafficWarning] = []
@@ -257,7 +263,7 @@ async def measure(
             records = None
         else:
             tally.add_remainder(remainder)
-        batches = availability_batches(registry, filters, service_id, {key: was_out}, {key: is_out}, only=records)
+        batches = availability_batches(registry, filters, service_id, *assumptions, only=records)
         async for before, after in batches:
             tally.add(before, after)
         service = tally.result()

@@ -20,13 +20,12 @@ from msgspec.msgpack import encode
 
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 from artemis.api.service.traffic.edit_limits import ITEMS_MAX, RULE_BYTES_MAX, WRITTEN_BYTES_MAX, written_bytes
-from artemis.api.service.traffic.rule_plans import Weights, nonzero
+from artemis.api.service.traffic.rule_weights import Weights, nonzero, released_weights
 from artemis.model import canonical
 from artemis.registry import Registry
 from artemis.traffic.edits import Edit, Manage, PutLink, ReleaseLink
 from artemis.traffic.model import Author, GroupKey, Link, RouteRule
 from artemis.traffic.part import Traffic
-from artemis.traffic.routes import fixed_weight
 from artemis.traffic.weights import group_name
 
 KEPT_MAX = 10
@@ -64,7 +63,7 @@ async def former_groups(
 
     # A rollback restores the weights from before the last change of weights. The groups that had one then are not
     # former groups during that change, but would be in a later write that changes no weight.
-    released = nonzero({link.group: fixed_weight(link.weight) for link in rule.links})
+    released = nonzero(released_weights(rule))
     if not older or stage or released == nonzero(weights):
         return FormerGroups(untouched)
 
@@ -80,11 +79,13 @@ async def former_groups(
 def left_behind(traffic: Traffic, rule: RouteRule, weights: Weights) -> FormerGroups:
     """Decide on the links of a deleted rule that is created again with ``weights``.
 
-    Other links with a weight must go, because they would get requests. Those without one go as far as there is room.
+    Other links must go if they have a weight, because they would get requests, or if their group has one, because they
+    would exclude a zone. The rest go as far as there is room.
     """
     others = [link for link in rule.links if link.group not in weights]
-    weighted = [link.group for link in others if _has_weight(link)]
-    former = [link.group for link in others if not _has_weight(link)]
+    names = {key.name.strip() for key in nonzero(weights)}
+    weighted = [link.group for link in others if _has_weight(link) or link.group.name.strip() in names]
+    former = [link.group for link in others if not _has_weight(link) and link.group.name.strip() not in names]
     spare_edits = ITEMS_MAX - EDITS_PER_WEIGHT * len(weights) - 1  # one edit restores the rule itself
     room = min(spare_edits, _removals_max(traffic, rule, weights)) - len(weighted)
     return FormerGroups(frozenset(former), (*weighted, *former[: max(0, room)]))

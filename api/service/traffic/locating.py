@@ -1,29 +1,25 @@
-"""Finds the region of a pull-out's target, and the zone of a group, if the request does not name them.
+"""Finds the region of a pull-out's target, if the request does not name it.
 
-A pull-out goes where the target's instances are, and a bring-back where its pull-outs are. A region or zone that the
-request names is never replaced. If there are several candidates, the request is refused: they may be different
-machines with the same private address, or different instances with the same id.
+A pull-out goes where the target's instances are, and a bring-back where its pull-outs are. If there are several
+candidates, the request is refused: they may be different machines with the same private address, or different instances
+with the same id.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Collection
 from contextlib import aclosing
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from artemis.access.scopes import ServiceScope
-from artemis.api.common.errors import Rejected, guard_refusal
+from artemis.api.common.errors import guard_refusal
 from artemis.api.common.text import shown
-from artemis.api.service.slicing import slices
 from artemis.api.service.traffic.availability import describe
 from artemis.api.service.traffic.coverage import candidates, instance_of
-from artemis.api.service.traffic.pull_outs import operations_on
-from artemis.api.service.traffic.unmatched import unknown_group
+from artemis.api.service.traffic.pull_outs import operations_on, pulled_out_parts
 from artemis.catalog.machines import canonical_address
-from artemis.errors import ReasonCode
-from artemis.model import Instance, InstanceKey, canonical
+from artemis.model import canonical
 from artemis.registry import Registry
 from artemis.traffic.model import Target
 
@@ -34,157 +30,108 @@ class Wanted(NamedTuple):
     """A target as a request names it."""
 
     target: Target
-    """An empty ``region_id`` is to be found, and so is the empty ``zone_id`` of a group."""
+    """An empty ``region_id`` is to be found."""
     default_region: str
     """The region of a target that is nowhere."""
     has_empty_region: bool = False
     """Whether the request has an empty region, and has not omitted it. This prefers instances without a region."""
 
 
-class _Place(NamedTuple):
-    """Where a target may be, in canonical form."""
-
-    region_id: str
-    zone_id: str
-
-
-async def locate(
-    registry: Registry, wanted: Wanted, scope: ServiceScope | None, *, out: bool, author: str | None, strict: bool
-) -> Target:
+async def locate(registry: Registry, wanted: Wanted, *, out: bool, author: str | None) -> Target:
     """Return the complete target. Raises ``Rejected`` if it is ambiguous.
 
-    ``author``: for a bring-back, whose pull-outs to prefer. ``scope``: the services that an error may suggest.
+    ``author``: for a bring-back, whose pull-outs to prefer.
     """
     target = wanted.target
-    if not target.region_id or _lacks_zone(target):
-        key = _stored_form(target).canonical
-        stored = await _places_of_pull_outs(registry, key)
-        if out:
-            places = await _places_of_instances(registry, key) or stored
-        else:
-            own = {each for each in stored if _has_pull_out_by(registry, _at(key, each), author)}
-            places = own or stored or await _places_of_instances(registry, key)
-        is_unmatched = not places
-        if is_unmatched:
-            places = await _places_of_service(registry, key)
-
-        if not target.region_id:
-            regions = _distinct_regions(registry, key, places)
-            region_id = wanted.default_region
-            if len(regions) == 1:
-                region_id = regions[0]
-            elif "" in {each.region_id for each in places} and wanted.has_empty_region:
-                region_id = ""
-            elif regions and not is_unmatched:
-                raise _refusal(f"The {_named(target)} is in the regions {_listed(regions)}", "ambiguous-region")
-            target = replace(target, region_id=region_id)
-
-        if _lacks_zone(target):
-            same = registry.traffic.regions_like(canonical(target.region_id), key.service_id)
-            zones = sorted({each.zone_id for each in places if each.region_id in same})
-            if len(zones) == 1:
-                target = replace(target, zone_id=zones[0])
-            elif zones and is_unmatched:
-                text = await unknown_group(registry, target, scope)
-                raise _refusal(text, "no-match" if strict else "ambiguous-zone")
-            # A request that is not strict may mean the instances that have no zone. They have no other name.
-            elif zones and (strict or "" not in zones):
-                raise _refusal(f"The {_named(target)} is in the zones {_listed(zones)}", "ambiguous-zone")
-
+    if not target.region_id:
+        target = replace(target, region_id=await _region_of(registry, wanted, out=out, author=author))
     # An earlier pull-out may be stored under another spelling of an IPv6 address.
     is_stored = ":" not in target.name or operations_on(registry, target)
     return target if is_stored else _stored_form(target)
 
 
-def _lacks_zone(target: Target) -> bool:
-    return target.kind == "group" and not target.zone_id
+async def _region_of(registry: Registry, wanted: Wanted, *, out: bool, author: str | None) -> str:
+    target = _stored_form(wanted.target).canonical
+    stored = _regions_of_pull_outs(registry, target, None)
+    if out:
+        found = await _regions_of_instances(registry, target) or stored
+    else:
+        own = set[str]() if author is None else _regions_of_pull_outs(registry, target, author)
+        found = own or stored or await _regions_of_instances(registry, target)
+    is_unmatched = not found
+    if is_unmatched:
+        found = await _regions_of_service(registry, target.service_id)
+
+    regions = _distinct(registry, target, found)
+    if len(regions) == 1:
+        return regions[0]
+    if "" in found and wanted.has_empty_region:
+        return ""
+    if is_unmatched:
+        return wanted.default_region
+    listed = ", ".join(map(shown, regions[:NAMES_SHOWN]))
+    cause = f"The {describe(wanted.target)} is in the regions {listed}"
+    raise guard_refusal(f"{cause}. Nothing was changed", "ambiguous-region")
 
 
 def _stored_form(target: Target) -> Target:
     return replace(target, name=canonical_address(target.name)) if target.kind == "server" else target
 
 
-def _at(target: Target, place: _Place) -> Target:
-    return replace(target, region_id=place.region_id, zone_id=place.zone_id)
+def _regions_of_pull_outs(registry: Registry, target: Target, author: str | None) -> set[str]:
+    """Where a canonical target is pulled out, by ``author`` if there is one."""
+    operations, found = registry.traffic.operations, set[str]()
+    for region_id in operations.regions:
+        parts = pulled_out_parts(registry, replace(target, region_id=region_id))
+        # A part may be out only under an alias of this region, which has its own turn.
+        standing = [each for part in parts if part in operations for each in operations[part].operations]
+        if any(author is None or each.is_by(author) for each in standing):
+            found.add(region_id)
+    return found
 
 
-def _has_pull_out_by(registry: Registry, target: Target, author: str | None) -> bool:
-    return author is not None and any(each.is_by(author) for each in operations_on(registry, target))
-
-
-def _in_named_region(registry: Registry, target: Target, places: Iterable[_Place]) -> set[_Place]:
-    if not target.region_id:
-        return set(places)
-    same = registry.traffic.regions_like(target.region_id, target.service_id)
-    return {each for each in places if each.region_id in same}
-
-
-async def _places_of_pull_outs(registry: Registry, target: Target) -> set[_Place]:
-    """Where a canonical target is pulled out."""
-    traffic = registry.traffic
-    if _lacks_zone(target):
-        groups = [each.key.canonical for each in traffic.routing.groups.of_service(target.service_id)]
-        possible = [_Place(each.region_id, each.zone_id) for each in groups if each.name == target.name]
-    else:
-        possible = [_Place(region_id, target.zone_id) for region_id in traffic.operations.regions]
-    found = [each async for chunk in slices(possible) for each in chunk if traffic.is_out(_at(target, each))]
-    return _in_named_region(registry, target, found)
-
-
-async def _places_of_instances(registry: Registry, target: Target) -> set[_Place]:
+async def _regions_of_instances(registry: Registry, target: Target) -> set[str]:
     """Where a canonical target would cover an instance."""
-
-    def is_covered(place: _Place, instance: Instance, key: InstanceKey) -> bool:
-        return registry.traffic.covers(_at(target, place), instance, key)
-
-    return await _places(registry, target, target, is_covered)
-
-
-async def _places_of_service(registry: Registry, target: Target) -> set[_Place]:
-    """Where the service of a canonical target has instances. That is where to drain one of them in advance."""
-    if not target.service_id:
-        return set()
-    whole_service = Target("zone", target.region_id, target.service_id)
-    return await _places(registry, target, whole_service, lambda *_: True)
-
-
-async def _places(
-    registry: Registry, target: Target, searched: Target, accepts: Callable[[_Place, Instance, InstanceKey], bool]
-) -> set[_Place]:
-    """The places of ``target`` at those candidates of ``searched`` that ``accepts`` selects."""
-    found = set[_Place]()
-    lacks_zone = _lacks_zone(target)
-    async with aclosing(candidates(registry, searched)) as batches:
+    found = set[str]()
+    async with aclosing(candidates(registry, target)) as batches:
         async for batch in batches:
             for member in batch:
                 # The key has the region, so most instances need not be decoded.
                 key = member.key
-                zone_id = canonical(instance_of(member).zone_id) if lacks_zone else target.zone_id
-                place = _Place(key.region_id, zone_id)
-                if place not in found and accepts(place, instance_of(member), key):
-                    found.add(place)
-    return _in_named_region(registry, target, found)
+                if key.region_id in found:
+                    continue
+                if registry.traffic.covers(replace(target, region_id=key.region_id), instance_of(member), key):
+                    found.add(key.region_id)
+    return found
 
 
-def _distinct_regions(registry: Registry, target: Target, places: Iterable[_Place]) -> list[str]:
-    """The regions of ``places``. Beside others, a missing region counts as the one that it stands for."""
-    regions = {each.region_id for each in places}
+async def _regions_of_service(registry: Registry, service_id: str) -> set[str]:
+    """Where a service (canonical id) has instances. That is where to drain one of them in advance."""
+    if not service_id:
+        return set()
+    async with aclosing(candidates(registry, Target("zone", "", service_id))) as batches:
+        return {member.key.region_id async for batch in batches for member in batch}
+
+
+def _distinct(registry: Registry, target: Target, regions: Collection[str]) -> list[str]:
+    """Sort regions. Beside others, a missing region counts as the one that it stands for."""
     homes = registry.traffic.regions_like("", target.service_id)[1:]
     if len(regions) > 1 and len(homes) == 1:
         regions = {each or homes[0] for each in regions}
     return sorted(regions)
 
 
-def _named(target: Target) -> str:
-    if _lacks_zone(target):
-        return f"group {shown(target.name)} of {shown(target.service_id)}"
-    return describe(target)
-
-
-def _listed(names: list[str]) -> str:
-    return ", ".join(map(shown, names[:NAMES_SHOWN]))
-
-
-def _refusal(cause: str, reason_code: ReasonCode) -> Rejected:
-    ending = "" if cause.endswith(("?", ".")) else "."
-    return guard_refusal(f"{cause}{ending} Nothing was changed", reason_code)
+async def zones_of_group(registry: Registry, target: Target) -> list[Target]:
+    """A group in all zones, zone by zone: where it has instances, or else where its service has."""
+    key = target.canonical
+    regions = registry.traffic.regions_like(key.region_id, key.service_id)
+    of_group, of_service = set[str](), set[str]()
+    async with aclosing(candidates(registry, key)) as batches:
+        async for batch in batches:
+            for member in batch:
+                if member.key.region_id in regions:
+                    instance = instance_of(member)
+                    of_service.add(canonical(instance.zone_id))
+                    if registry.traffic.covers(key, instance, member.key):
+                        of_group.add(canonical(instance.zone_id))
+    return [replace(target, kind="group", zone_id=zone_id) for zone_id in sorted(of_group or of_service or {""})]

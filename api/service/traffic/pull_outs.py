@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import aclosing
+
+from msgspec.structs import replace
 
 from artemis.api.common.errors import Rejected, guard_refusal
 from artemis.api.common.foreign.metadata import BRIDGE_METADATA
@@ -31,6 +34,34 @@ _MAINTENANCE = frozenset({SERVICE_MAINTENANCE, NODE_MAINTENANCE})
 def operations_on(registry: Registry, target: Target) -> list[TrafficOperation]:
     """The pull-outs of the target itself, of every protocol."""
     return [each for row in registry.traffic.operations_on(target.canonical) for each in row.operations]
+
+
+def pulled_out_parts(registry: Registry, target: Target) -> list[Target]:
+    """The targets whose pull-outs a bring-back of ``target`` may end: itself, and the zones of a whole group."""
+    traffic, key = registry.traffic, target.canonical
+    parts = [target]
+    if key.kind == "whole-group":
+        groups = (group.key.canonical for group in traffic.routing.groups.of_service(key.service_id))
+        zone_ids = dict.fromkeys(each.zone_id for each in groups if each.name == key.name)
+        parts += [replace(target, kind="group", zone_id=zone_id) for zone_id in zone_ids]
+    return [each for each in parts if operations_on(registry, each)]
+
+
+def refuse_one_zone(registry: Registry, target: Target, operation: str | None = None) -> None:
+    """Raise ``Rejected`` if a bring-back names one zone of a group, but only a pull-out in all zones keeps that out.
+
+    ``operation``: the name of the pull-out that is to end, if the request has one.
+    """
+
+    def is_out(each: Target) -> bool:
+        return any(operation in (None, standing.name) for standing in operations_on(registry, each))
+
+    if target.kind == "group" and is_out(target.in_all_zones) and not is_out(target):
+        command = shlex.join(("artemis", "bring-back", target.service_id, "--group", target.name))
+        raise Rejected(
+            f"The group {shown(target.name)} of {shown(target.service_id)} is pulled out in all zones at once, so zone"
+            f" {shown(target.zone_id)} cannot return alone. To bring back all its zones, run: {command}"
+        )
 
 
 def check_replacement(registry: Registry, target: Target, by: Author, duration_ms: int | None) -> list[TrafficWarning]:
@@ -70,12 +101,31 @@ async def refuse_bridged(registry: Registry, target: Target) -> None:
 
 
 def plan_bring_back(
-    target: Target, standing: Sequence[TrafficOperation], by: Author, *, ends_all: bool
-) -> tuple[tuple[End, ...], list[TrafficOperation]]:
-    """The edits of a bring-back, and the ``standing`` pull-outs that it leaves.
+    target: Target, standing: Mapping[Target, Sequence[TrafficOperation]], by: Author, *, ends_all: bool
+) -> tuple[tuple[End, ...], dict[Target, list[TrafficOperation]]]:
+    """The edits of a bring-back, and the pull-outs that it leaves of those ``standing`` on each part of its target.
 
     Raises ``Rejected`` if it would end none of them, because they are those of other authors.
     """
+    edits: list[End] = []
+    staying: dict[Target, list[TrafficOperation]] = {}
+    for part, operations in standing.items():
+        ends, staying[part] = _plan_for_part(part, operations, by, ends_all=ends_all)
+        edits += ends
+    if not edits and (causes := list(dict.fromkeys(_cause(each) for left in staying.values() for each in left))):
+        text = "; ".join(causes[:AUTHORS_SHOWN])
+        if len(causes) > AUTHORS_SHOWN:
+            text += f"; and {len(causes) - AUTHORS_SHOWN} more"
+        # The node may have found the region, and it need not be the one that the author has in mind.
+        where = f" in region {shown(target.region_id)}" if target.region_id else ""
+        cause = f"{shown(by.operator_id)} has no pull-out of the {describe(target)}{where}, which stays out: {text}"
+        raise guard_refusal(f"{cause}. Nothing was changed", "other-author")
+    return tuple(edits), staying
+
+
+def _plan_for_part(
+    target: Target, standing: Sequence[TrafficOperation], by: Author, *, ends_all: bool
+) -> tuple[list[End], list[TrafficOperation]]:
     own = [each for each in standing if each.is_pull_out_by(by.operator_id)]
     ends = [End(target, PULL_OUT)] if own else []
     others = [each for each in standing if each not in own]
@@ -83,30 +133,23 @@ def plan_bring_back(
         names = {each.name for each in standing}
         # An ``End`` selects its author's pull-out if there is one, so those of others need a second.
         if not (names & _MAINTENANCE and names - _MAINTENANCE):
-            return (*ends, End(target)), []
+            return [*ends, End(target)], []
         # Undoing an operator's pull-out must not end the maintenance that the instance's owner has begun.
         ends += [End(target, name) for name in sorted({each.name for each in others} - _MAINTENANCE)]
-        return tuple(ends), [each for each in others if each.name in _MAINTENANCE]
+        return ends, [each for each in others if each.name in _MAINTENANCE]
     if not own:
         # The author may have rolled the group back, or have used Java's management API. These end by their names.
         foreign = {each.name for each in standing if not each.is_by(by.operator_id)}
         ends = [End(target, name) for name in sorted({each.name for each in standing} - foreign)]
         others = [each for each in standing if each.name in foreign]
-    if others and not ends:
-        causes = "; ".join(map(_cause, others[:AUTHORS_SHOWN]))
-        if len(others) > AUTHORS_SHOWN:
-            causes += f"; and {len(others) - AUTHORS_SHOWN} more"
-        # The node may have found the region, and it need not be the one that the author has in mind.
-        where = f" in region {shown(target.region_id)}" if target.region_id else ""
-        cause = f"{shown(by.operator_id)} has no pull-out of the {describe(target)}{where}, which stays out: {causes}"
-        raise guard_refusal(f"{cause}. Nothing was changed", "other-author")
-    return tuple(ends), others
+    return ends, others
 
 
-def still_out(target: Target, staying: Sequence[TrafficOperation]) -> Iterator[TrafficWarning]:
+def still_out(staying: Mapping[Target, Sequence[TrafficOperation]]) -> Iterator[TrafficWarning]:
     """A warning for each pull-out that a bring-back has left."""
-    for each in staying:
-        yield TrafficWarning("still-out", f"The {describe(target)} is still out: {_cause(each)}.")
+    for target, operations in staying.items():
+        for each in operations:
+            yield TrafficWarning("still-out", f"The {describe(target)} is still out: {_cause(each)}.")
 
 
 def _cause(operation: TrafficOperation) -> str:

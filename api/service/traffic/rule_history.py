@@ -1,4 +1,6 @@
-"""Reads the earlier weights of a route rule from the operation log.
+"""Reconstructs the memory of a route rule that has none stored, from the operation log.
+
+That is a rule that has not changed since ``formats.RULE_MEMORY``, or any rule while an upgrade is held.
 
 The log has one row for each weight that is staged and one for each that is released, but none with all weights of a
 rule. So the rows are replayed, at the cost of one pass over the log. A *release* is a run of rows with which one
@@ -10,42 +12,42 @@ the log in the middle of a request: half of "stable 90, next 10" would give the 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
 
 from artemis.api.service.slicing import slices
-from artemis.api.service.traffic.rollbacks import ROLLBACK
-from artemis.api.service.traffic.rule_plans import Weights, nonzero
-from artemis.traffic.model import Author, GroupKey, GroupOperation, LinkChange, LogRow, RouteRule
-from artemis.traffic.part import Traffic
+from artemis.api.service.traffic.rollbacks import Rollbacks
+from artemis.api.service.traffic.rule_weights import Split, Weights, released_weights, weights_of_names
+from artemis.model import canonical
+from artemis.registry import Registry
+from artemis.traffic.model import (
+    RELEASE,
+    ROLLBACK,
+    STAGE,
+    Author,
+    GroupKey,
+    LastShare,
+    LinkChange,
+    LogRow,
+    RouteRule,
+    RuleMemory,
+)
 from artemis.traffic.routes import fixed_weight
-
-STAGE = "stage"
-"""The label in the operation log of a request that only stages weights."""
-RELEASE = "release"
-"""The label of a request that only releases them."""
+from artemis.traffic.routing import ScopedName, key_of_rule
+from artemis.traffic.weights import CANARY
 
 
-class RuleHistory(NamedTuple):
-    """What the operation log says about one rule. Its *last change* is the release that led to its current weights."""
-
-    previous: Weights | None
-    """The weights above 0 before the last change. None if they are unknown, or if the rule has had no others."""
-    withdrawn: set[str]
-    """The names of the groups whose rollback is the last change, with no other request for weights since."""
-    resumed: set[GroupKey]
-    """The groups whose rollback the last change has ended."""
-    staged_since_rollback: set[GroupKey]
-    """The groups whose weight was written after their last rollback."""
-    last_weighted: dict[GroupKey, tuple[int, int]]
-    """For each group that had a weight after an earlier release: the number of the last such release, and that
-    weight."""
-
-
-async def read_history(traffic: Traffic, rule: RouteRule) -> RuleHistory:
-    """Replay the rows of the operation log that concern a rule and its groups."""
-    keys = {traffic.routing.groups[link.group].id: link.group for link in rule.links}
-    replay, rows = _Replay(rule), traffic.log.rows()
+async def replay_memories(registry: Registry, rules: Sequence[RouteRule]) -> dict[ScopedName, RuleMemory]:
+    """Replay the rows of the operation log that concern some rules and their groups."""
+    if not rules:
+        return {}
+    traffic = registry.traffic
+    keys = {traffic.routing.groups[link.group].id: link.group for rule in rules for link in rule.links}
+    replays = {rule.id: _Replay(rule) for rule in rules}
+    of_service: dict[str, list[_Replay]] = {}
+    for rule in rules:
+        of_service.setdefault(canonical(rule.service_id), []).append(replays[rule.id])
+    rows = traffic.log.rows()
     # The oldest request in a trimmed log may have lost rows. If it only stages weights, nothing else shows that.
     cut_by = rows[0].by if rows and traffic.log.dropped_count and rows[0].by.operation == STAGE else None
     async for chunk in slices(rows):
@@ -53,16 +55,14 @@ async def read_history(traffic: Traffic, rule: RouteRule) -> RuleHistory:
             if cut_by is not None and row.by == cut_by:
                 continue
             cut_by, subject = None, row.subject
-            if isinstance(subject, RouteRule) and subject.id == rule.id:
-                replay.restart(subject, row.by)
-            elif isinstance(subject, LinkChange) and subject.rule_id == rule.id and subject.group_id in keys:
-                if subject.weight is None:
-                    replay.release(keys[subject.group_id], row.by)
-                else:
-                    replay.stage(keys[subject.group_id], subject.weight, row.by)
-            elif isinstance(subject, GroupOperation) and row.operation == ROLLBACK and subject.group_id in keys:
-                replay.note_rollback(keys[subject.group_id], row)
-    return replay.result()
+            if isinstance(subject, RouteRule) and subject.id in replays:
+                replays[subject.id].restart(subject, row.by)
+            elif isinstance(subject, LinkChange) and subject.rule_id in replays and subject.group_id in keys:
+                replays[subject.rule_id].note_link(keys[subject.group_id], subject.weight, row.by)
+            elif row.operation == ROLLBACK and row.kind == "group-operation" and (target := row.target):
+                for replay in of_service.get(canonical(target.service_id), ()):
+                    replay.note_rollback(canonical(target.name).strip(), row)
+    return {key_of_rule(rule): replays[rule.id].result(registry) for rule in rules}
 
 
 class _LinkWeights:
@@ -96,13 +96,13 @@ class _LinkWeights:
             self._has_all_staged = False  # the log has lost the first rows of this request
 
     def finish_release(self, by: Author) -> Weights | None:
-        """Return the weights above 0 after a release, all of whose rows are read. None if some may be missing."""
+        """Return the weights after a release, all of whose rows are read. None if some may be missing."""
         if not self._has_all_released and self._has_all_staged and not by.is_java:
             self._has_all_released = True
             if by.operation == RELEASE:  # it has no rows for the weights that stay the same
                 self._released = dict(self._staged)
         is_complete = self._has_all_released or self._released.keys() >= self._links
-        return nonzero(self._released) if is_complete else None
+        return dict(self._released) if is_complete else None
 
 
 @dataclass(eq=False)
@@ -120,53 +120,62 @@ class _Replay:
     """
 
     def __init__(self, rule: RouteRule) -> None:
-        self._current = nonzero({link.group: fixed_weight(link.weight) for link in rule.links})
+        self._rule = rule
+        self._links = {link.group for link in rule.links}
+        self._current = Split(released_weights(rule), by_name=canonical(rule.name) == CANARY)
         self._weights = _LinkWeights(rule)
-        self._previous: Weights | None = None
-        self._last_weighted: dict[GroupKey, tuple[int, int]] = {}
-        self._staged_since_rollback: set[GroupKey] = set()
+        self._previous: Weights = {}
+        self._last_shares: dict[str, LastShare] = {}
+        self._staged_since_rollback: set[str] = set()
         self._release_count = 0
         self._open: _Release | None = None
         """The release whose rows are being read."""
         self._newest: _Release | None = None
         self._last_change: _Release | None = None
         """The first release after the last one that left other weights than the current ones."""
-        self._rollback_began_in: dict[GroupKey, _Release | None] = {}
-        self._rollback_ended_in: dict[GroupKey, _Release | None] = {}
+        self._rollback_began_in: dict[str, _Release | None] = {}
+        self._rollback_ended_in: dict[str, _Release | None] = {}
         """By group, the release that last ended its rollback. None if a request without one for this rule did."""
 
     def restart(self, logged: RouteRule, by: Author) -> None:
         """Read a row about the rule itself. It may record a deletion, which the log does not tell from an update."""
-        self._previous = self._last_change = self._newest = None
-        self._last_weighted = {}
+        self._last_change = self._newest = None
+        self._previous, self._last_shares = {}, {}
         self._weights.restart(logged, by)
         self._open = _Release(by)
 
-    def stage(self, key: GroupKey, weight: int, by: Author) -> None:
-        """Read a row that stages a weight."""
+    def note_link(self, key: GroupKey, weight: int | None, by: Author) -> None:
+        """Read a row that stages a weight or, without one, releases it."""
+        if key not in self._links:
+            return
+        if weight is None:
+            self._release(key, by)
+        else:
+            self._stage(key, weight, by)
+
+    def _stage(self, key: GroupKey, weight: int, by: Author) -> None:
         if self._open is not None:
             self._close(self._open)
         self._weights.stage(key, weight, by)
-        self._staged_since_rollback.add(key)
+        self._staged_since_rollback.add(key.name.strip())
 
-    def release(self, key: GroupKey, by: Author) -> None:
-        """Read a row that releases a staged weight."""
+    def _release(self, key: GroupKey, by: Author) -> None:
         if self._open is not None and self._open.by != by:
             self._close(self._open)
         self._weights.release(key)
         if by.operation == STAGE and not by.is_java:
-            return  # staging releases only the weight 0 of new groups
+            return  # staging changes no share
         self._open = self._newest = self._open or _Release(by)
         self._last_change = self._last_change or self._open
 
-    def note_rollback(self, key: GroupKey, row: LogRow) -> None:
+    def note_rollback(self, name: str, row: LogRow) -> None:
         """Read a row that begins or ends the pull-out of a rollback, through whichever rule."""
         release = self._open if self._open is not None and self._open.by == row.by else None
         if row.complete:
-            self._rollback_ended_in[key] = release
+            self._rollback_ended_in[name] = release
         else:
-            self._rollback_began_in[key] = release
-            self._staged_since_rollback.discard(key)
+            self._rollback_began_in[name] = release
+            self._staged_since_rollback.discard(name)
 
     def _close(self, release: _Release) -> None:
         self._open = None
@@ -174,15 +183,28 @@ class _Replay:
         if weights is None:
             return
         self._release_count += 1
-        self._last_weighted |= {key: (self._release_count, weight) for key, weight in weights.items()}
-        if weights != self._current:
-            self._previous = weights or self._previous
+        sums = +weights_of_names(weights)
+        self._last_shares |= {name: LastShare(self._release_count, weight) for name, weight in sums.items()}
+        if not self._current.is_same_as(Split(weights, self._current.by_name)):
+            self._previous = {
+                key: weight for key, weight in weights.items() if key.name.strip() in sums
+            } or self._previous
             self._last_change = None
 
-    def result(self) -> RuleHistory:
-        change, withdrawn, resumed = self._last_change, set[str](), set[GroupKey]()
+    def result(self, registry: Registry) -> RuleMemory:
+        change, withdrawn, resumed = self._last_change, list[str](), list[str]()
         if change is not None:
-            resumed = {key for key, release in self._rollback_ended_in.items() if release is change}
+            resumed = [name for name, release in self._rollback_ended_in.items() if release is change]
         if change is not None and change.by.operation == ROLLBACK:
-            withdrawn = {key.name.strip() for key, each in self._rollback_began_in.items() if each is self._newest}
-        return RuleHistory(self._previous, withdrawn, resumed, self._staged_since_rollback, self._last_weighted)
+            withdrawn = [name for name, release in self._rollback_began_in.items() if release is self._newest]
+        by_name, began_ms = self._current.by_name, Rollbacks(registry, self._rule.service_id).began_ms
+        return RuleMemory(
+            by_name=by_name,
+            staged_by_name=by_name,
+            previous=tuple(self._previous.items()),
+            previous_by_name=by_name,
+            withdrawn=tuple(sorted(withdrawn)),
+            resumed=tuple(sorted(resumed)),
+            last_shares=self._last_shares,
+            staged_returns={name: at_ms for name, at_ms in began_ms.items() if name in self._staged_since_rollback},
+        )

@@ -7,39 +7,30 @@ request names it, or undoes that rollback.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from typing import Annotated, NamedTuple
+from typing import NamedTuple
 
-from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from artemis.access.scopes import ServiceScope
 from artemis.api.common.errors import Rejected, guard_refusal
-from artemis.api.common.text import counted, percent, shown
+from artemis.api.common.text import counted, shown
 from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.context import CallContext
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.api.service.slicing import HEAVY_BATCH_SIZE, MEDIUM_BATCH_SIZE, Slicer, slices
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer
 from artemis.api.service.spelling import suggestion
-from artemis.api.service.traffic.availability import Assumed, Availability, availability_of, count_available, describe
+from artemis.api.service.traffic.availability import Assumed, Availability, availability_of, count_available
 from artemis.api.service.traffic.edit_limits import ITEMS_MAX, bounded_edits
 from artemis.api.service.traffic.effects import WARNINGS_MAX, TrafficWarning, bounded, none_available
 from artemis.api.service.traffic.former_groups import FormerGroups, former_groups, left_behind
-from artemis.api.service.traffic.rollbacks import Rollbacks
-from artemis.api.service.traffic.rule_history import read_history
-from artemis.api.service.traffic.rule_plans import (
-    CanaryShare,
-    GroupWeight,
-    Planner,
-    Weights,
-    as_percentages,
-    drains,
-    nonzero,
-)
+from artemis.api.service.traffic.rule_memory import memory_edits
+from artemis.api.service.traffic.rule_plans import CanaryShare, GroupWeight, Planner, planner_for, without_groups
+from artemis.api.service.traffic.rule_reports import RuleEffect, pooled_zones, rule_warnings, summary_of
+from artemis.api.service.traffic.rule_weights import Split, Weights, nonzero
 from artemis.api.service.traffic.service import Intent, TrafficService
-from artemis.api.service.traffic.shares import RuleShares, group_of, shares_of
+from artemis.api.service.traffic.shares import RuleShares, shares_of
 from artemis.api.service.traffic.unmatched import unknown_service
 from artemis.api.service.work import memory_scope
 from artemis.api.service.writes.commit import update
@@ -55,30 +46,20 @@ from artemis.traffic.edits import (
     PutRule,
     ReleaseLink,
     RoutesAre,
+    Widen,
 )
-from artemis.traffic.model import Author, GroupKey, RouteRule, Target
+from artemis.traffic.model import Author, GroupKey, RouteRule
 from artemis.traffic.operation_log import OperationLog
-from artemis.traffic.routes import ACTIVE, WEIGHTED, Route, fixed_weight, is_active, routes_of
+from artemis.traffic.routes import ACTIVE, WEIGHTED, is_active
 from artemis.traffic.routing import Routing, ScopedName
-from artemis.traffic.weights import CANARY, TrafficSplit
-
-STAGED_WEIGHTS = "has staged weights, which this would discard. Release them first"
-
-
-class RuleEffect(Struct, frozen=True):
-    """What a change of a route rule changes for the callers that use the rule."""
-
-    summary: Annotated[
-        str, Meta(description="The effective traffic shares, such as `stable 100% -> 90%, next 0% -> 10%`.")
-    ]
-    rule: RuleShares
-    warnings: list[TrafficWarning]
-    needs_confirmation: Annotated[bool, Meta(description="The service loses its last available instance.")]
+from artemis.traffic.weights import CANARY
 
 
 class _Plan(NamedTuple):
     edits: Sequence[Edit]
     warnings: Sequence[TrafficWarning] = ()
+    by_name: bool = False
+    """How the weights in ``edits`` apply."""
 
 
 class RuleService:
@@ -126,7 +107,7 @@ class RuleService:
     ) -> RuleEffect:
         """Create a rule or replace its weights. With ``stage``, they take effect only after ``release``.
 
-        Raises ``Rejected`` instead of discarding staged weights, unless ``force`` is given or a group is drained.
+        Without ``force``, raises ``Rejected`` if a group is probably misspelled.
         """
 
         async def plan() -> _Plan:
@@ -135,46 +116,50 @@ class RuleService:
                 raise Rejected("stage: a new rule has no weights to keep until the release; create it first")
             names = [wanted.group_id] if isinstance(wanted, CanaryShare) else [each.group_id for each in wanted]
             planner = await self._planner(call, service_id, name, rule)
-            if isinstance(wanted, CanaryShare):
-                weights = await self._for_canary(planner, rule, wanted)
-            else:
-                weights = planner.for_groups(wanted)
+            split = planner.for_canary(wanted) if isinstance(wanted, CanaryShare) else planner.for_groups(wanted)
+            if not force:
+                await refuse_unknown_group(planner, wanted, split)
             warnings = await self._unknown_groups(service_id, planner, names)
             if canonical(name) == CANARY and not isinstance(wanted, CanaryShare):
-                warnings += _pooled_zones(wanted)
-            if not force:
-                warnings += _check_staged(
-                    planner, name, weights, is_urgent=not stage and drains(wanted, planner.current)
-                )
-            edits = await self.weight_edits(service_id, name, weights, stage=stage)
-            if not stage:
-                edits += planner.rollbacks.end(nonzero(weights))
-            return _Plan(keeping_out(edits, planner, weights), warnings)
+                warnings += pooled_zones(wanted)
+            if stage:
+                return _plan_of(planner, split, await self._staging_edits(service_id, name, planner, split), warnings)
+            edits = await self.weight_edits(service_id, name, split.weights) + planner.resuming(split, split.names)
+            return _plan_of(planner, split, edits, warnings)
 
         return await self._on_current_rules(call, service_id, name, intent, plan)
+
+    async def _staging_edits(self, service_id: str, name: str, planner: Planner, split: Split) -> list[Edit]:
+        """The edits that stage weights, and change no share."""
+        current = planner.current
+        new = [key for key in split.weights if key not in current.weights]
+        # A new link needs a released weight, because callers use a default without one. The weight 0 would exclude a
+        # zone from a rule by name, so a group with a share divides it among its zones again.
+        released = dict.fromkeys(new, 0)
+        if current.by_name and any(key.name.strip() in current.names for key in new):
+            released |= planner.in_current_zones(current).weights
+        weights = dict.fromkeys(released, 0) | split.weights
+        return await self.weight_edits(service_id, name, weights, released=released)
 
     async def promote(
         self, call: CallContext, service_id: str, name: str, group_id: str, intent: Intent, *, force: bool = False
     ) -> RuleEffect:
         """Finish a rollout: give a group all requests, and end the rollbacks of groups that have no instances left.
 
-        Without ``force``, raises ``Rejected`` if the group has no available instance or the rule staged weights.
+        Without ``force``, raises ``Rejected`` if the group has no available instance.
         """
 
         async def plan() -> _Plan:
             planner = await self._planner(call, service_id, name, self._find(service_id, name))
-            weights = planner.for_canary(CanaryShare(group_id, 100), {})
+            split = planner.for_canary(CanaryShare(group_id, 100))
             warnings = await self._unknown_groups(service_id, planner, [group_id])
-            if not force:
-                if not planner.has_available(group_id):
-                    empty = f"Group {shown(group_id)} of {shown(service_id)} has no available instance."
-                    raise guard_refusal(f"{warnings[0].text if warnings else empty} Nothing was changed", "empty-group")
-                _check_staged(planner, name, weights, is_urgent=False)
-            promoted = nonzero(weights)
-            edits = await self.weight_edits(service_id, name, weights) + planner.rollbacks.end(promoted)
-            edits = keeping_out(edits, planner, weights)
-            in_use = {key.name.strip() for key in (*planner.registered, *promoted)}
-            return _Plan(edits + planner.rollbacks.end_unused(in_use, ITEMS_MAX - len(edits)), warnings)
+            if not force and not planner.has_available(group_id):
+                empty = f"Group {shown(group_id)} of {shown(service_id)} has no available instance."
+                raise guard_refusal(f"{warnings[0].text if warnings else empty} Nothing was changed", "empty-group")
+            edits = await self.weight_edits(service_id, name, split.weights) + planner.resuming(split, split.names)
+            in_use = {*split.names, *(key.name.strip() for key in planner.registered)}
+            edits += planner.rollbacks.end_unused(in_use, ITEMS_MAX - len(edits))
+            return _plan_of(planner, split, edits, warnings)
 
         return await self._on_current_rules(call, service_id, name, intent, plan)
 
@@ -183,24 +168,24 @@ class RuleService:
 
         async def plan() -> _Plan:
             rule = await self._require(call, service_id, name)
-            staged = [link.group for link in rule.links if link.weight != link.unreleased_weight]
-            if not staged:
-                return _Plan([], [TrafficWarning("unchanged", "The rule has no staged weights.")])
-            weights = nonzero({link.group: fixed_weight(link.unreleased_weight) for link in rule.links})
             planner = await self._planner(call, service_id, name, rule)
-            returning = [key for key in weights if planner.rollbacks.excludes(key)]
-            if returning:
+            if (split := planner.staged) is None:
+                return _Plan([], [TrafficWarning("unchanged", "The rule has no staged weights.")])
+            rollbacks = planner.rollbacks
+            returning = dict.fromkeys(key.name.strip() for key in nonzero(split.weights) if rollbacks.excludes(key))
+            for each in returning:
                 # Only a weight that was staged after the rollback says that the group is to return.
-                named = (await read_history(self._node.registry.traffic, rule)).staged_since_rollback
-                if stale := [key for key in returning if key not in named]:
+                if planner.memory.staged_returns.get(each) != rollbacks.began_ms[each]:
                     raise Rejected(
-                        f"The staged weights include group {shown(stale[0].name)}, which was rolled back. "
+                        f"The staged weights include group {shown(each)}, which was rolled back. "
                         "Stage them again, with or without that group."
                     )
-            former = await former_groups(self._node.registry, rule, weights, stage=False)
+            former = await former_groups(self._node.registry, rule, nonzero(split.weights), stage=False)
             edits: list[Edit] = [DeleteLink(rule.name, key) for key in former.unlinked]
-            edits += [ReleaseLink(rule.name, key) for key in staged]
-            return _Plan(keeping_out(edits + planner.rollbacks.end(returning), planner, weights))
+            edits += [
+                ReleaseLink(rule.name, link.group) for link in rule.links if link.weight != link.unreleased_weight
+            ]
+            return _plan_of(planner, split, edits + planner.resuming(split, returning))
 
         effect = await self._on_current_rules(call, service_id, name, intent, plan)
         if intent.dry_run:
@@ -223,12 +208,12 @@ class RuleService:
             )
             planner = await self._planner(call, service_id, name, rule)
             if not (groups := planner.groups_named(group_id)):
-                similar = await suggestion(group_id, (key.name for key in (*planner.current, *planner.registered)))
+                similar = await suggestion(group_id, planner.group_names)
                 raise Rejected(f"group_id: {shown(service_id)} has no group {shown(group_id)}.{similar}")
-            weights = await self._for_canary(planner, rule, CanaryShare(group_id, 0))
-            edits = await self.weight_edits(service_id, name, weights) + planner.rollbacks.begin(groups)
-            warnings = _check_staged(planner, name, weights, is_urgent=True)
-            return _Plan(keeping_out(edits, planner, weights), warnings)
+            planner.require_other_serving(groups)
+            split = planner.for_canary(CanaryShare(group_id, 0))
+            edits = await self.weight_edits(service_id, name, split.weights) + planner.rollbacks.begin(groups)
+            return _plan_of(planner, split, edits)
 
         return await self._on_current_rules(call, service_id, name, intent, plan)
 
@@ -236,35 +221,37 @@ class RuleService:
         """Plan to restore the weights from before a rule's last change, and the rollbacks that it began or ended."""
         rule = await self._require(call, service_id, name)
         planner = await self._planner(call, service_id, name, rule)
-        history, rollbacks = await read_history(self._node.registry.traffic, rule), planner.rollbacks
-        if history.previous is None:
+        memory, rollbacks = planner.memory, planner.rollbacks
+        if not memory.previous:
             command = planner.command("rollback", "GROUP")
             raise Rejected(f"rule: {shown(rule.name)} has no earlier weights. To withdraw a group, run: {command}")
 
+        split = planner.in_current_zones(Split(dict(memory.previous), memory.previous_by_name))
         # Other groups that have been rolled back since they had these weights stay out.
-        returning = history.withdrawn & {key.name.strip() for key in history.previous}
-        left_out = [key for key in history.previous if rollbacks.excludes(key) and key.name.strip() not in returning]
-        weights = {key: weight for key, weight in history.previous.items() if key not in left_out}
-        if not weights:
+        returning = [each for each in split.names if each in memory.withdrawn]
+        left_out = [
+            key for key in nonzero(split.weights) if rollbacks.excludes(key) and key.name.strip() not in returning
+        ]
+        if left_out:
+            split = without_groups(split, set(left_out))
+        if not split.weights:
             raise Rejected(
                 f"rule: the earlier weights of {shown(rule.name)} are all for groups that were rolled back. To use one "
                 f"of them, run: {planner.command('set', left_out[0].name, '100')}. To withdraw a group, run: "
                 f"{planner.command('rollback', 'GROUP')}"
             )
-        if left_out:
-            weights = as_percentages(weights)
         warnings = [
             TrafficWarning("still-out", f"Group {shown(each)} was rolled back, so it does not get its earlier weight.")
             for each in dict.fromkeys(key.name for key in left_out)
         ]
-        warnings += _check_staged(planner, name, weights, is_urgent=True)
 
-        edits = await self.weight_edits(service_id, name, weights)
-        edits += rollbacks.end(key for key in rollbacks.pulled_out if key.name.strip() in returning)
+        edits = await self.weight_edits(service_id, name, split.weights) + rollbacks.end(returning)
         # A group that the last change has resumed is rolled back again.
-        resumed = {key.name for key in history.resumed if planner.current[key]} - {key.name for key in weights}
-        edits += rollbacks.begin(key for key in planner.current if key.name in resumed)
-        return _Plan(keeping_out(edits, planner, weights), warnings)
+        resumed = set(memory.resumed).intersection(planner.current.names).difference(split.names)
+        leaving = [key for key in planner.current.weights if key.name.strip() in resumed]
+        planner.require_other_serving(leaving, returning)
+        edits += rollbacks.begin(leaving)
+        return _plan_of(planner, split, edits, warnings)
 
     async def delete(self, call: CallContext, service_id: str, name: str, intent: Intent) -> RuleEffect:
         """Delete a rule, so that callers treat all instances alike. Groups that were rolled back stay out."""
@@ -272,7 +259,7 @@ class RuleService:
         async def plan() -> _Plan:
             rule = await self._require(call, service_id, name)
             planner = await self._planner(call, service_id, name, rule)
-            return _Plan(keeping_out([DeleteRule(rule.service_id, rule.name)], planner, {}))
+            return _Plan(planner.keeping_out([DeleteRule(rule.service_id, rule.name)], Split({}, by_name=False)))
 
         return await self._on_current_rules(call, service_id, name, intent, plan)
 
@@ -295,11 +282,18 @@ class RuleService:
         return await update(self._node, call, attempt)
 
     async def weight_edits(
-        self, service_id: str, name: str, weights: Weights, *, stage: bool = False, planned: Iterable[GroupKey] = ()
+        self,
+        service_id: str,
+        name: str,
+        weights: Weights,
+        *,
+        released: Weights | None = None,
+        planned: Iterable[GroupKey] = (),
     ) -> list[Edit]:
         """The edits after which a rule has exactly these weights. Its other groups get 0, or are unlinked.
 
-        They begin and end no pull-out. ``planned``: groups that get instances in the same write.
+        They begin and end no pull-out. ``planned``: groups that get instances in the same write. With
+        ``released``, the weights are only staged, after these have been released.
         """
         rule = self._find(service_id, name, deleted=True)
         if rule is None:
@@ -307,11 +301,13 @@ class RuleService:
         elif rule.deleted:  # creating it again would restore its links
             former = left_behind(self._node.registry.traffic, rule, weights)
         else:
-            former = await former_groups(self._node.registry, rule, weights, stage=stage, planned=planned)
-        return list(self._weight_edits(service_id, name, weights, former, stage=stage))
+            former = await former_groups(
+                self._node.registry, rule, weights, stage=released is not None, planned=planned
+            )
+        return list(self._weight_edits(service_id, name, weights, former, released))
 
     def _weight_edits(
-        self, service_id: str, name: str, weights: Weights, former: FormerGroups, *, stage: bool
+        self, service_id: str, name: str, weights: Weights, former: FormerGroups, released: Weights | None
     ) -> Iterator[Edit]:
         routing, old = self._node.registry.traffic.routing, self._find(service_id, name, deleted=True)
         links = () if old is None else old.links
@@ -325,12 +321,11 @@ class RuleService:
         for key in weights:
             if key not in routing.groups or routing.groups[key].deleted:
                 yield PutGroup(key, "", None, ACTIVE, create_only=True)
-        # Release new groups with weight 0 first, because callers use a default for a weight that was never released.
-        new = [key for key in weights if key not in {link.group for link in links}] if stage else []
-        yield from (PutLink(name, key, 0) for key in new)
-        yield from (ReleaseLink(name, key) for key in new)
+        if released:
+            yield from (PutLink(name, key, weight) for key, weight in released.items())
+            yield from (ReleaseLink(name, key) for key in released)
         yield from (PutLink(name, key, weight) for key, weight in weights.items())
-        if not stage:
+        if released is None:
             yield from (ReleaseLink(name, key) for key in weights)
 
     async def _change(
@@ -340,14 +335,15 @@ class RuleService:
         edits = bounded_edits(plan.edits)
         self._traffic.check_strict(call, intent, plan.warnings)
         key, registry = ScopedName(canonical(service_id), canonical(name)), self._node.registry
+        memories = await memory_edits(registry, edits, intent.by, by_name=plan.by_name)
         old = _copy_of(registry.traffic.routing, key)
         before = await self._instances(service_id)
         if intent.dry_run:
             new = _copy_of(self._node.registry.traffic.routing, key)
-            after = await self._instances(service_id, self._simulate(edits, new))
+            after = await self._instances(service_id, self._simulate([*edits, *memories], new))
         else:
             if edits or self._traffic.is_retry(call, intent):  # a retry waits for the first attempt's pull-outs
-                await self._traffic.apply(call, edits, intent.by, intent.request, [expected])
+                await self._traffic.apply(call, edits, intent, expected, memories)
             new = _copy_of(self._node.registry.traffic.routing, key)
             after = await self._instances(service_id, may_refuse=False)
         stored = new.rules.get(key) or _forgotten_rule(service_id, name)
@@ -361,10 +357,10 @@ class RuleService:
         if stored.deleted:
             summary = f"callers choose among the {counted(available, 'available instance')}"
         else:
-            summary = _summary(was, rule)
-            route = next(iter(routes_of([stored], new.groups, ()).rules), None)
+            summary = summary_of(was, rule)
+            route = next(iter(new.routes([stored]).rules), None)
             quiet = loses_all or any(each.code == "no-match" for each in plan.warnings)
-            warnings += await _rule_warnings(rule, route, after, quiet=quiet)
+            warnings += await rule_warnings(rule, route, after, quiet=quiet)
         return RuleEffect(summary, rule, bounded(warnings), loses_all)
 
     def _simulate(self, edits: Iterable[Edit], routing: Routing) -> Assumed:
@@ -373,6 +369,8 @@ class RuleService:
         for edit in edits:
             if isinstance(edit, Begin):
                 assumed[edit.target] = True
+            elif isinstance(edit, Widen):
+                assumed[edit.target.in_all_zones] = True
             elif isinstance(edit, End):
                 row = self._node.registry.traffic.operations.get(edit.target)
                 assumed[edit.target] = row is not None and any(each.name != edit.operation for each in row.operations)
@@ -389,9 +387,8 @@ class RuleService:
 
     async def _planner(self, call: CallContext, service_id: str, name: str, rule: RouteRule | None) -> Planner:
         """Create a planner that counts rolled-back groups as in traffic, because naming one ends its pull-out."""
-        rollbacks = Rollbacks(self._node.registry.traffic, service_id)
-        planner = Planner(service_id, self._region_id, name, rule, rollbacks)
-        ended = rollbacks.end(rollbacks.pulled_out)
+        planner = await planner_for(self._node.registry, service_id, self._region_id, name, rule)
+        ended = planner.rollbacks.end(planner.rollbacks.began_ms)
         instances = await self._instances(service_id, self._simulate(ended, Routing(OperationLog(), {})))
         await planner.count(instances)
         if not planner.registered and rule is None:
@@ -402,16 +399,11 @@ class RuleService:
             raise Rejected(f"service_id: {await self._unknown_service(call, service_id)}")
         return planner
 
-    async def _for_canary(self, planner: Planner, rule: RouteRule | None, wanted: CanaryShare) -> Weights:
-        if rule is None or not planner.needs_successor(wanted):
-            return planner.for_canary(wanted, {})
-        return planner.for_canary(wanted, (await read_history(self._node.registry.traffic, rule)).last_weighted)
-
     async def _unknown_service(self, call: CallContext, service_id: str) -> str:
         return await unknown_service(self._node.registry, service_id, self._traffic.read_scope(call))
 
     async def _unknown_groups(self, service_id: str, planner: Planner, names: Sequence[str]) -> list[TrafficWarning]:
-        known = {key.name for key in (*planner.registered, *planner.current)}
+        known = planner.group_names
         others, stripped = sorted(known - set(map(canonical, names))), {name.strip() for name in known}
         return [
             TrafficWarning(
@@ -438,23 +430,20 @@ class RuleService:
         raise Rejected(f"rule: {shown(service_id)} has no route rule named {shown(name)}.{similar}")
 
 
-def _check_staged(planner: Planner, name: str, weights: Weights, *, is_urgent: bool) -> list[TrafficWarning]:
-    """Raise ``Rejected`` if ``weights`` would discard staged weights. An urgent change only reports that."""
-    if not planner.discards_staged(weights):
-        return []
-    if not is_urgent:
-        raise guard_refusal(f"The rule {shown(name)} {STAGED_WEIGHTS}", "staged-weights")
-    return [TrafficWarning("replaced", "This discards the staged weights of the rule.")]
+async def refuse_unknown_group(planner: Planner, wanted: Sequence[GroupWeight] | CanaryShare, split: Split) -> None:
+    """Raise ``Rejected`` if ``wanted`` has probably misspelled a group."""
+    if found := planner.unknown_group(wanted, split):
+        name, effect = found
+        similar = await suggestion(name, sorted(planner.group_names - {name}))
+        cause = f"Group {shown(name)} has no instance, and never had a share.{similar} {effect}"
+        raise guard_refusal(f"{cause}. Nothing was changed", "unknown-group")
 
 
-def keeping_out(edits: list[Edit], planner: Planner, weights: Weights) -> list[Edit]:
-    """Add the pull-outs for the new zones of those rolled-back groups to which ``weights`` gives nothing.
-
-    The weight 0 is not enough: callers may ignore the rule, and use such groups if no other has an instance.
-    """
-    weighted = {key.name.strip() for key in nonzero(weights)}
-    others = (key for key in planner.registered if key.name.strip() not in weighted)
-    return edits + planner.rollbacks.extend(others, ITEMS_MAX - len(edits))
+def _plan_of(planner: Planner, split: Split, edits: list[Edit], warnings: Sequence[TrafficWarning] = ()) -> _Plan:
+    """Complete the plan of ``edits``, which write ``split``."""
+    if discarded := planner.discarded(split):
+        warnings = [*warnings, TrafficWarning("replaced", f"This {discarded}.")]
+    return _Plan(planner.keeping_out(edits, split), warnings, split.by_name)
 
 
 def _forgotten_rule(service_id: str, name: str) -> RouteRule:
@@ -462,67 +451,13 @@ def _forgotten_rule(service_id: str, name: str) -> RouteRule:
     return RouteRule(0, service_id, name, None, ACTIVE, WEIGHTED, deleted=True)
 
 
-def _pooled_zones(wanted: Sequence[GroupWeight]) -> Iterator[TrafficWarning]:
-    """Warn about each group with weights for several zones, because the canary rule uses only their sum."""
-    zones = Counter(canonical(each.group_id) for each in wanted if each.weight)
-    for name in [name for name, count in zones.items() if count > 1][:WARNINGS_MAX]:
-        text = f"This rule adds up the weights of group {shown(name)}, and divides the sum among all of its instances."
-        yield TrafficWarning("pooled", f"{text} Rules with other names keep a weight for each zone.")
-
-
 def _copy_of(routing: Routing, key: ScopedName) -> Routing:
     """A copy of one rule and the groups of its service, which later log entries do not change."""
     copy = Routing(OperationLog(), routing.next_ids)
     if (rule := routing.rules.get(key)) is not None:
         copy.rules.put(key, rule)
+    if (remembered := routing.memories.get(key)) is not None:
+        copy.memories.put(key, remembered)
     for group in routing.groups.of_service(key.service_id):
         copy.groups.put(group.key.canonical, group)
     return copy
-
-
-def _by_name(rule: RuleShares | None, field: str) -> dict[str, float]:
-    """The sum of a field over the zones of each group."""
-    if rule is None:
-        return {}
-    sums: dict[str, float] = {}
-    for group in rule.groups:
-        name = canonical(group.group_id)
-        sums[name] = sums.get(name, 0) + getattr(group, field)
-    return sums
-
-
-def _summary(old: RuleShares | None, new: RuleShares) -> str:
-    """A phrase such as "stable 100% -> 90%, next 0% -> 10%"."""
-    before, after = _by_name(old, "effective_share"), _by_name(new, "effective_share")
-    parts = []
-    for name in sorted(after, key=lambda name: (-after[name], name))[:WARNINGS_MAX]:
-        was, now = percent(before.get(name, 0)), percent(after[name])
-        parts.append(f"{name} {was} -> {now}" if any(before.values()) and was != now else f"{name} {now}")
-    return ", ".join(parts) or "no groups"
-
-
-async def _rule_warnings(
-    rule: RuleShares, route: Route | None, instances: Sequence[Availability], *, quiet: bool
-) -> list[TrafficWarning]:
-    """Warn about groups with a weight but no traffic, with traffic but no weight, and outside the rule.
-
-    ``quiet`` omits the first kind, because the caller has already warned about unknown groups or an empty service.
-    """
-    warnings: list[TrafficWarning] = []
-    wanted, effective = _by_name(rule, "share"), _by_name(rule, "effective_share")
-    for name in wanted:
-        if wanted[name] and not effective[name] and not quiet:
-            text = f"Group {shown(name)} has no serving instance, so other groups get its {percent(wanted[name])}."
-            warnings.append(TrafficWarning("empty-group", text))
-        elif effective[name] and not wanted[name]:
-            text = f"Group {shown(name)} gets requests despite its weight of 0: no other group has serving instances."
-            warnings.append(TrafficWarning("empty-group", text))
-    split, unrouted = TrafficSplit(None if route is None else route.weighted), Counter[Target]()
-    async for chunk in slices(instances, MEDIUM_BATCH_SIZE):
-        for each in chunk:
-            if each.available and not split.pools_of(each.instance, is_failover=each.is_failover):
-                unrouted[group_of(each)] += 1
-    for group, count in unrouted.items():
-        text = f"The rule sends nothing to the {describe(group)}, which has {counted(count, 'available instance')}."
-        warnings.append(TrafficWarning("unrouted", text))
-    return warnings

@@ -31,17 +31,20 @@ from artemis.api.service.slicing import slices
 from artemis.api.service.traffic.coverage import covers_any
 from artemis.api.service.traffic.edit_audit import audit_details
 from artemis.api.service.traffic.edit_limits import bounded_edits, check_cost, services_of
-from artemis.api.service.traffic.effects import Effect, TrafficWarning, bounded, measure
-from artemis.api.service.traffic.locating import Wanted, locate
+from artemis.api.service.traffic.effects import Effect, TrafficWarning, Transition, bounded, measure
+from artemis.api.service.traffic.locating import Wanted, locate, zones_of_group
 from artemis.api.service.traffic.minimum import check_minimum
 from artemis.api.service.traffic.pull_outs import (
     check_replacement,
     ended_for_others,
     operations_on,
     plan_bring_back,
+    pulled_out_parts,
     refuse_bridged,
+    refuse_one_zone,
     still_out,
 )
+from artemis.api.service.traffic.rule_memory import memory_edits
 from artemis.api.service.traffic.sweeps import wait_for_sweep
 from artemis.api.service.traffic.unmatched import explain_unmatched
 from artemis.api.service.validation import WriteValidator
@@ -132,28 +135,35 @@ class TrafficService:
         registry, by = self._node.registry, intent.by
         self._reject_failover_target(wanted.target.canonical)  # also in a dry run
         target = await self._locate(call, wanted, intent, out=True)
-        command = _pull_out_command(target, by, duration_ms)
-        conditional = None if min_available is None else ManageWithMinimum(command, target, min_available)
+        parts = [target]
+        if target.kind == "whole-group" and registry.log_format < formats.WHOLE_GROUPS:
+            parts = await zones_of_group(registry, target)
+        command = _pull_out_command(parts, by, duration_ms)
+        conditional = None
+        if min_available is not None:
+            conditional = ManageWithMinimum(command, parts[0] if len(parts) == 1 else target, min_available)
 
         # A retry reports the effect of the first attempt.
-        was_out, warnings = False, []
+        were_out, warnings = dict.fromkeys(parts, False), []
         if not self.is_retry(call, intent):
-            was_out = bool(operations_on(registry, target))
-            warnings = check_replacement(registry, target, by, duration_ms)
+            were_out = {part: bool(operations_on(registry, part)) for part in parts}
+            warnings = [each for part in parts for each in check_replacement(registry, part, by, duration_ms)]
             if intent.strict:
-                if not was_out:
+                if not all(were_out.values()):
                     await self._require_match(call, target, out=True)
                 await refuse_bridged(registry, target.canonical)
             if conditional is not None:
                 await check_minimum(self._node, conditional)
 
         if not intent.dry_run:
-            if conditional is None:
+            # While an upgrade is held, the state machine cannot check the minimum for several zones of a group.
+            if conditional is None or len(parts) > 1:
                 await self._commit(call, command, intent.request)
             else:
                 await self._commit_with_minimum(call, conditional, intent.request)
-        effect = await self._measure(call, target, intent, was_out=was_out, is_out=True)
-        return replace(effect, warnings=bounded([*warnings, *effect.warnings]))
+        change = Transition(target, all(were_out.values()), True, were_out, dict.fromkeys(parts, True))
+        effect = await self._measure(call, change, intent)
+        return replace(effect, warnings=bounded([*dict.fromkeys(warnings), *effect.warnings]))
 
     async def bring_back(self, call: CallContext, wanted: Wanted, intent: Intent, *, ends_all: bool = False) -> Effect:
         """End the author's pull-out of a target, or all of them, and report what that changes for clients."""
@@ -161,38 +171,52 @@ class TrafficService:
         await self.prepare(call, intent)
         by = intent.by
         target = await self._locate(call, wanted, intent, out=False, author=None if ends_all else by.operator_id)
-        if intent.strict and not operations_on(self._node.registry, target) and not self.is_retry(call, intent):
-            await self._require_match(call, target, out=False)
+        if not self.is_retry(call, intent):
+            refuse_one_zone(self._node.registry, target)
+            if intent.strict and not pulled_out_parts(self._node.registry, target):
+                await self._require_match(call, target, out=False)
 
         async def attempt() -> Effect:
             registry = self._node.registry
-            standing = operations_on(registry, target)
+            parts = pulled_out_parts(registry, target) or [target]
+            standing = {part: operations_on(registry, part) for part in parts}
             warnings: list[TrafficWarning] = []
             if is_retry := self.is_retry(call, intent):
                 staying = standing
                 await wait_for_sweep(self._node, call.deadline)
             else:
                 ends, staying = plan_bring_back(target, standing, by, ends_all=ends_all)
-                warnings = ended_for_others([each for each in standing if each not in staying], by)
+                ended = [each for part in parts for each in standing[part] if each not in staying[part]]
+                warnings = list(dict.fromkeys(ended_for_others(ended, by)))
                 if not intent.dry_run:
-                    # Without the condition, two bring-backs of one author at once would end the pull-outs of others.
-                    expected = OperationsAre(target.canonical, registry.traffic.authors_on(target.canonical))
-                    conditions = [expected] if registry.log_format >= formats.GUARDED_BRING_BACKS else None
-                    await self._commit(call, Manage(ends, by), intent.request, conditions)
-                    staying = operations_on(self._node.registry, target)
-            was_out = is_retry or bool(standing)
-            effect = await self._measure(call, target, intent, was_out=was_out, is_out=bool(staying))
-            warnings += still_out(target, staying) if staying else effect.warnings
+                    await self._commit_bring_back(call, parts, ends, intent)
+                    staying = {part: operations_on(self._node.registry, part) for part in parts}
+            before = {part: is_retry or bool(standing[part]) for part in parts}
+            after = {part: bool(staying[part]) for part in parts}
+            change = Transition(target, any(before.values()), any(after.values()), before, after)
+            effect = await self._measure(call, change, intent)
+            warnings += still_out(staying) if change.is_out else effect.warnings
             return replace(effect, warnings=bounded(warnings))
 
         return await update(self._node, call, attempt)
 
+    async def _commit_bring_back(
+        self, call: CallContext, parts: Sequence[Target], ends: Sequence[End], intent: Intent
+    ) -> None:
+        registry = self._node.registry
+        if registry.log_format < formats.WHOLE_GROUPS:  # no such pull-out can exist yet
+            ends = [each for each in ends if each.target.kind != "whole-group"]
+        conditions = None
+        if registry.log_format >= formats.GUARDED_BRING_BACKS:
+            # Without them, two bring-backs of one author at once would end the pull-outs of others.
+            conditions = [OperationsAre(each.canonical, registry.traffic.authors_on(each.canonical)) for each in parts]
+        await self._commit(call, Manage(bounded_edits(ends), intent.by), intent.request, conditions)
+
     async def _locate(
         self, call: CallContext, wanted: Wanted, intent: Intent, *, out: bool, author: str | None = None
     ) -> Target:
-        scope = self.read_scope(call)
         try:
-            return await locate(self._node.registry, wanted, scope, out=out, author=author, strict=intent.strict)
+            return await locate(self._node.registry, wanted, out=out, author=author)
         except Rejected:
             if not self.is_retry(call, intent):
                 raise
@@ -206,11 +230,9 @@ class TrafficService:
             text = await explain_unmatched(registry, target, self.read_scope(call), pulling_out=out)
             raise guard_refusal(f"{text} Nothing was changed", "no-match")
 
-    async def _measure(
-        self, call: CallContext, target: Target, intent: Intent, *, was_out: bool, is_out: bool
-    ) -> Effect:
+    async def _measure(self, call: CallContext, change: Transition, intent: Intent) -> Effect:
         registry = self._node.registry  # a snapshot may have replaced the registry
-        effect = await measure(registry, self._filters, target, self.read_scope(call), was_out=was_out, is_out=is_out)
+        effect = await measure(registry, self._filters, change, self.read_scope(call))
         return effect if intent.dry_run else replace(effect, existing=UNSET)
 
     def authorize(self, call: CallContext, service_id: str) -> None:
@@ -284,28 +306,35 @@ class TrafficService:
 
         async def attempt() -> int:
             async with self._editing_lock(call):
-                traffic = self._node.registry.traffic
-                edits = bounded_edits(plan(traffic.routing))
+                registry = self._node.registry
+                edits = bounded_edits(plan(registry.traffic.routing))
                 call.describe = lambda: audit_details(edits, by)
-                expected = [self.routes_now(each) for each in services_of(edits, traffic)] if reads_rows else None
-                return await self._apply(call, edits, by, request, expected)
+                check_cost(Manage(edits, by), registry.traffic)
+                expected = {each: self.routes_now(each) for each in services_of(edits, registry.traffic)}
+                if call.principal is not None and call.principal.has_write_limit:
+                    self._authorize_edits(call, edits)  # before a refusal tells the caller about other services
+                for edit in edits:
+                    if isinstance(edit, End):
+                        refuse_one_zone(registry, edit.target, edit.operation)
+                # Java's API gives each zone its own weight.
+                memories = await memory_edits(registry, edits, by, by_name=False)
+                read = expected if reads_rows else services_of(memories, registry.traffic)
+                conditions = [expected[each] for each in read] if reads_rows or memories else None
+                return await self._commit(call, Manage((*edits, *memories), by), request, conditions)
 
         return await update(self._node, call, attempt)
 
     async def apply(
-        self,
-        call: CallContext,
-        edits: Iterable[Edit],
-        by: Author,
-        request: object = None,
-        expected: Sequence[RoutesAre] | None = None,
+        self, call: CallContext, edits: Iterable[Edit], intent: Intent, expected: RoutesAre, memories: Iterable[Edit]
     ) -> int:
-        """Apply arbitrary edits, and return the revision.
+        """Apply edits with their ``memory_edits``, and return the revision.
 
-        Raises ``Rejected`` if they are too many or too costly, and ``Outdated`` unless all of ``expected`` hold.
+        Raises ``Rejected`` if they are too many or too costly, and ``Outdated`` unless ``expected`` holds.
         """
         async with self._editing_lock(call):
-            return await self._apply(call, edits, by, request, expected)
+            command = Manage(bounded_edits(edits), intent.by)
+            check_cost(command, self._node.registry.traffic)
+            return await self._commit(call, Manage((*command.edits, *memories), intent.by), intent.request, [expected])
 
     @asynccontextmanager
     async def _editing_lock(self, call: CallContext) -> AsyncIterator[None]:
@@ -325,18 +354,6 @@ class TrafficService:
             yield
         finally:
             self._editing.release()
-
-    async def _apply(
-        self,
-        call: CallContext,
-        edits: Iterable[Edit],
-        by: Author,
-        request: object,
-        expected: Sequence[RoutesAre] | None,
-    ) -> int:
-        command = Manage(bounded_edits(edits), by)
-        check_cost(command, self._node.registry.traffic)
-        return await self._commit(call, command, request, expected)
 
     async def pull_outs(self, service_id: str, scope: ServiceScope | None) -> list[Operations]:
         """Targets out of traffic, oldest first.
@@ -408,10 +425,12 @@ class TrafficService:
         return await wait_for_sweep(node, call.deadline)
 
 
-def _pull_out_command(target: Target, by: Author, duration_ms: int | None) -> Manage:
-    edits: list[Edit] = [Begin(target, PULL_OUT, duration_ms)]
-    if target.kind == "group":
-        # A group can be pulled out only if it exists, so create it if necessary.
-        key = GroupKey(target.service_id, target.region_id, target.zone_id, target.name)
-        edits.insert(0, PutGroup(key, "", None, ACTIVE, create_only=True))
-    return Manage(tuple(edits), by)
+def _pull_out_command(targets: Iterable[Target], by: Author, duration_ms: int | None) -> Manage:
+    edits: list[Edit] = []
+    for target in targets:
+        if target.kind == "group":
+            # A group can be pulled out only if it exists, so create it if necessary.
+            key = GroupKey(target.service_id, target.region_id, target.zone_id, target.name)
+            edits.append(PutGroup(key, "", None, ACTIVE, create_only=True))
+        edits.append(Begin(target, PULL_OUT, duration_ms))
+    return Manage(bounded_edits(edits), by)

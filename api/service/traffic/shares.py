@@ -8,11 +8,11 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices
 from artemis.api.service.traffic.availability import Availability
-from artemis.model import Record, canonical, is_serving
+from artemis.model import Instance, Record, canonical, is_serving
 from artemis.traffic.model import Group, GroupKey, Link, RouteRule, Target, targets_of
-from artemis.traffic.routes import Route, Routes, fixed_weight, is_active, routes_of
+from artemis.traffic.routes import Route, Routes, fixed_weight, is_active
 from artemis.traffic.routing import Routing
 from artemis.traffic.weights import CANARY
 from artemis.traffic.zone_shares import ZoneShares
@@ -86,7 +86,7 @@ class GroupCounter:
 async def shares_of(rule: RouteRule, routing: Routing, instances: Sequence[Availability]) -> RuleShares:
     """How a rule divides requests among its groups, given its service's local and failover instances."""
     links = {link.group: (link, group, weight) for link, group, weight in routed_links(rule, routing)}
-    route = next(iter(routes_of([rule], routing.groups, ()).rules), Route(rule.name, rule.strategy, ()))
+    route = next(iter(routing.routes([rule]).rules), Route(rule.name, rule.strategy, ()))
     zones, available = ZoneShares(route), Counter[GroupKey]()
     is_canary = canonical(rule.name) == CANARY
     # Only the Java SDK calls logical instances (static entries without a record). The canary rule serves all clients,
@@ -102,10 +102,12 @@ async def shares_of(rule: RouteRule, routing: Routing, instances: Sequence[Avail
     routed = {group.key for group in route.groups}
     available.update({key: inactive.count(group) for key, (_, group, _) in links.items() if key not in routed})
     total = sum(weight for _, _, weight in links.values()) or 1
-    configured = zones.configured() if is_canary else {key: weight / total for key, (_, _, weight) in links.items()}
+    configured = {key: weight / total for key, (_, _, weight) in links.items()}
+    if routing.is_by_name(rule):
+        configured = zones.configured()
     effective = zones.shares()
     groups = []
-    # The canary rule also gets a row for each zone in which its groups have started instances since it was set.
+    # A rule by name also gets a row for each zone in which its groups have started instances since it was set.
     for key in {**links, **effective}:
         link, group, _ = links.get(key, (None, None, 0))
         spelled = key if group is None else group.key
@@ -130,17 +132,27 @@ def _rounded(share: float) -> float:
 
 
 async def with_current_zones(routes: Routes, listed: Sequence[Record]) -> Routes:
-    """The routes for a lookup, in which the canary rule has weights for the zones of the ``listed`` instances."""
-    canary = next((rule for rule in routes.rules if canonical(rule.name) == CANARY), None)
-    if canary is None:
+    """The routes for a lookup, in which each rule by name has weights for the zones of the ``listed`` instances."""
+    if not routes.has_rule_by_name:
         return routes
-    zones = ZoneShares(canary)
+    rules: list[Route] = []
+    slicer, work = Slicer(HEAVY_BATCH_SIZE), 0
+    for rule in routes.rules:
+        if rule.by_name:
+            await slicer.spend(work)  # that of the previous rule, so that a small service with one rule never yields
+            work = len(rule.groups) + len(listed) + len(routes.logical)
+        rules.append(await _in_current_zones(rule, listed, routes.logical) if rule.by_name else rule)
+    return Routes(tuple(rules), routes.logical)
+
+
+async def _in_current_zones(rule: Route, listed: Sequence[Record], logical: Iterable[Instance]) -> Route:
+    zones = ZoneShares(rule)
     async for chunk in slices(listed, HEAVY_BATCH_SIZE):
         for record in chunk:
             if is_serving(instance := record.instance):
                 zones.add(instance, is_failover=record.source == "failover")
-    static = {instance_id for group in canary.groups for instance_id in group.instance_ids}
-    for instance in routes.logical:
-        if instance.instance_id in static:
+    static = {instance_id for group in rule.groups for instance_id in group.instance_ids}
+    for instance in logical:
+        if instance.instance_id in static or canonical(rule.name) != CANARY:
             zones.add(instance)
-    return Routes(tuple(zones.rebalanced() if rule is canary else rule for rule in routes.rules), routes.logical)
+    return zones.rebalanced()

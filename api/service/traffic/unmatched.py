@@ -15,7 +15,7 @@ from artemis.catalog.machines import machine_of
 from artemis.catalog.services import ServiceView
 from artemis.model import Instance, Record, canonical
 from artemis.registry import Registry
-from artemis.traffic.model import DEFAULT_GROUP, Target, targets_of
+from artemis.traffic.model import Target, targets_of
 
 
 async def explain_unmatched(
@@ -38,16 +38,6 @@ async def unknown_service(registry: Registry, service_id: str, scope: ServiceSco
     views = registry.imports.frozen_services(region) if region else registry.frozen_services()
     others = [each.service_id for each in await readable(scope, views) if has_instances(each)]
     return f"No service named {shown(service_id)} has instances.{await suggestion(service_id, others)}"
-
-
-async def unknown_group(registry: Registry, target: Target, scope: ServiceScope | None) -> str:
-    """Say that a group has no instance in any zone of its service, and name the nearest match."""
-    view = registry.frozen_service(target.service_id)
-    if view is None:
-        return await unknown_service(registry, target.service_id, scope)
-    names = {canonical(record.instance.group_id).strip() or DEFAULT_GROUP async for record in _records([view])}
-    similar = await suggestion(target.name, sorted(names))
-    return f"No instance of {shown(target.service_id)} is in group {shown(target.name)}.{similar}"
 
 
 async def _explain(target: Target, views: Iterable[ServiceView]) -> str:
@@ -74,6 +64,9 @@ async def _explain(target: Target, views: Iterable[ServiceView]) -> str:
             names[own.name] = None
     if import_id is not None:
         return f"Only imported instances match the {describe(target)}. Pull them out of the service {shown(import_id)}."
+    if wanted.kind == "whole-group":
+        similar = await suggestion(target.name, names)
+        return f"No instance of {shown(target.service_id)} is in group {shown(target.name)}.{similar}"
     if wanted.zone_id and wanted.zone_id not in zones:
         scope = f" of {shown(target.service_id)}" if target.service_id else ""
         return f"No instance{scope} is in zone {shown(target.zone_id)}.{await suggestion(target.zone_id, zones)}"

@@ -99,14 +99,12 @@ def test_names_stay_text(console):
 
 
 @pytest.mark.slow
-def test_rolling_back_the_last_available_group_needs_a_typed_confirmation(console):
+def test_rolling_back_the_last_serving_group_is_refused(console):
     console.confirm("canary", preview(console, "10"))
     for name in "ab":
         console.register(name=name, group_id="stable", status="down")
     page = console.get("roll-back", service="orders", group="next")
-    assert "This leaves orders without an available instance." in page.text
-    console.confirm("roll-back", page, 400)
-    assert "now has no available instance" in console.confirm("roll-back", page, sure="orders").text
+    assert "has no serving instances outside group" in page.text
 
 
 @pytest.mark.slow
@@ -174,15 +172,14 @@ def test_a_canary_is_promoted(console):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("action", "share"), [("canary", "25%"), ("promote", "100%")])
-def test_discarding_staged_weights_takes_force(console, action, share):
+def test_weights_that_were_staged_since_the_preview_are_shown_before_they_are_discarded(console, action, share):
     console.confirm("canary", preview(console, "10"))
     fields = {"service": "orders", "group": "next", "percent": "25"}
     mine = console.get(action, **fields)
     staged = {"group_id": "next", "percent": 50}
     console.operate("rules/set", service_id="orders", rule="canary", canary=staged, stage=True)
-    assert "has staged weights" in console.confirm(action, mine, 400).text
+    again = console.confirm(action, mine, 409)
+    assert "discards the staged weights" in again.text
     assert shares(console)["next"] == "10%"
-    forced = console.get(action, **fields, force="on")
-    assert assert_command_exists(forced)["force"]
-    console.confirm(action, forced)
+    console.confirm(action, again)
     assert shares(console)["next"] == share

@@ -3,7 +3,7 @@
 from tests.support.entrances import AUTHOR, AUTHOR_FLAGS, Form, Post, Row
 
 RULE = {"service_id": "orders", "rule": "canary", **AUTHOR}
-STAGED = {"refusal": "has staged weights", "reason_code": "staged-weights"}
+UNKNOWN = {"refusal": "never had a share", "reason_code": "unknown-group"}
 UNCHANGED = {"old": 90, "next": 10}
 
 
@@ -47,9 +47,9 @@ def row(name, given, path, body, command, form=None, *, force=False, **others):
     )
 
 
-def share(name, given, percent, **others):
-    body, query = {"canary": {"group_id": "next", "percent": percent}}, {"group": "next", "percent": percent}
-    return row(name, given, "rules/set", body, f"canary set orders next {percent}", ("canary", query), **others)
+def share(name, given, percent, group="next", **others):
+    body, query = {"canary": {"group_id": group, "percent": percent}}, {"group": group, "percent": percent}
+    return row(name, given, "rules/set", body, f"canary set orders {group} {percent}", ("canary", query), **others)
 
 
 def promotion(name, given, **others):
@@ -57,20 +57,24 @@ def promotion(name, given, **others):
     return row(name, given, "rules/promote", {"group_id": "next"}, "canary promote orders next", form, **others)
 
 
-def weights(name, given, **others):
-    groups = [{"group_id": "old", "weight": 3}, {"group_id": "next", "weight": 1}]
+def weights(name, given, larger="old", **others):
+    groups = [{"group_id": larger, "weight": 3}, {"group_id": "next", "weight": 1}]
     definitions = {"rules": [{"service_id": "orders", "groups": groups}]}
-    command = "rule set orders canary old=3 next=1"
+    command = f"rule set orders canary {larger}=3 next=1"
     return row(name, given, "rules/set", {"groups": groups}, command, apply=definitions, **others)
 
 
 ROWS = [
     share("a new canary", two_groups, 20, expected={"old": 80, "next": 20}),
-    share("a share over staged weights", with_staged_weights, 20, expected=UNCHANGED, **STAGED),
-    share("a forced share", with_staged_weights, 20, force=True, expected={"old": 80, "next": 20}),
+    share("a share over staged weights", with_staged_weights, 20, expected={"old": 80, "next": 20}),
+    share("most for a mistyped group", with_canary, 100, "odl", expected=UNCHANGED, **UNKNOWN),
+    share("a drain of a mistyped group", with_canary, 0, "nxet", expected=UNCHANGED, **UNKNOWN),
+    share("most by force", with_canary, 100, "new", force=True, expected={"old": 0, "next": 0, "new": 100}),
+    share("a little in advance", with_canary, 10, "new", expected={"old": 81, "next": 9, "new": 10}),
     share("a drain over staged weights", with_staged_weights, 0, expected={"old": 100, "next": 0}),
     weights("new weights", with_canary, expected={"old": 75, "next": 25}),
-    weights("weights over staged ones", with_staged_weights, expected=UNCHANGED, **STAGED),
+    weights("weights over staged ones", with_staged_weights, expected={"old": 75, "next": 25}),
+    weights("weights for a mistyped group", two_groups, "odl", expected={}, **UNKNOWN),
     row(
         "a strict share for a mistyped group",
         *(with_canary, "rules/set", {"canary": {"group_id": "nxet", "percent": 5}, "strict": True}),
@@ -80,7 +84,7 @@ ROWS = [
         reason_code="no-match",
     ),
     promotion("a promotion", with_canary, expected={"old": 0, "next": 100}),
-    promotion("a promotion over staged weights", with_staged_weights, expected=UNCHANGED, **STAGED),
+    promotion("a promotion over staged weights", with_staged_weights, expected={"old": 0, "next": 100}),
     promotion(
         "a promotion of a failed group",
         with_failed_canary,
@@ -105,6 +109,13 @@ ROWS = [
         *(with_staged_weights, "rules/rollback", {"group_id": "next"}, "canary rollback orders next"),
         ("roll-back", {"group": "next"}),
         expected={"old": 100, "next": 0},
+    ),
+    row(
+        "a rollback to a failed group",
+        *(with_failed_canary, "rules/rollback", {"group_id": "old"}, "canary rollback orders old"),
+        ("roll-back", {"group": "old"}),
+        expected=UNCHANGED,
+        refusal="has no serving instances outside group 'old'",
     ),
     row(
         "a rollback without earlier weights",

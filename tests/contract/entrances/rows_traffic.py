@@ -9,7 +9,8 @@ TARGETS = {
     "machine": {"ip": IP},
     "zone": {"service_id": "orders", "zone_id": "east"},
     "whole zone": {"all_services": True, "zone_id": "east"},
-    "group": {"service_id": "orders", "group_id": "blue"},
+    "group": {"service_id": "orders", "zone_id": "east", "group_id": "blue"},
+    "whole group": {"service_id": "orders", "all_zones": True, "group_id": "blue"},
 }
 """Each covers the instance ``a``, and not ``b``."""
 MISTYPED = {"instance_id": "aa", "ip": "10.0.0.11", "zone_id": "eest", "group_id": "bleu"}
@@ -19,7 +20,7 @@ CONSOLE_NAMES = {"service_id": "service", "instance_id": "instance", "ip": "ip",
 def row(name, path, kind, *steps, changed=None, options=None, stays=None, **expectations):
     """Express one request for each entrance. ``steps`` prepare the site, and ``stays`` are listed afterwards."""
     fields, options = {**TARGETS[kind], **(changed or {})}, options or {}
-    query = {CONSOLE_NAMES.get(field, "region"): value for field, value in fields.items() if field != "all_services"}
+    query = {CONSOLE_NAMES.get(field, "region"): value for field, value in fields.items() if value is not True}
     words = [value if word in ("service", "instance") else f"--{word}={value}" for word, value in query.items()]
     words += [f"--{option}" if value else f"--no-{option}" for option, value in options.items()]
     query |= {option: "on" if value else "off" for option, value in options.items()}
@@ -43,9 +44,9 @@ def row(name, path, kind, *steps, changed=None, options=None, stays=None, **expe
 def python_target(kind, fields):
     if kind == "whole zone":
         return Zone(None, fields["zone_id"], fields.get("region_id"))
-    if kind == "group":
-        return Group(**{"zone_id": "", **fields})
-    return {"instance": Instance, "machine": Machine, "zone": Zone}[kind](**fields)
+    if kind == "whole group":
+        return Group("orders", None, fields["group_id"], fields.get("region_id"))
+    return {"instance": Instance, "machine": Machine, "zone": Zone, "group": Group}[kind](**fields)
 
 
 def listed(site):
@@ -101,8 +102,6 @@ def pull_outs(kind):
         a_in("lab", status="down", metadata={"artemis_bridge": "old"}),
         stays=["b@lab"],
     )
-    if kind == "group":
-        mistyped["zone_id"] = "east"
     yield case("mistyped", a, changed=mistyped, stays=both, **no_match)
     yield case("in advance", a, changed=mistyped, options=lenient, stays=both)
 
@@ -127,33 +126,16 @@ def bring_backs(kind):
     yield case("in the region of the own one", a, a_in("eu"), *elsewhere, stays=["a@eu", "b@lab"])
 
 
-ZONES = {"refusal": "is in the zones", "reason_code": "ambiguous-zone"}
 WITHOUT_ZONE = a_in("lab", "c", zone_id="")
 ROWS = [
     *(each for kind in TARGETS for each in (*pull_outs(kind), *bring_backs(kind))),
-    row("without a zone", "pull-out", "group", b, WITHOUT_ZONE, stays=["b@lab"]),
-    row("in two zones", "pull-out", "group", a_in("lab"), WITHOUT_ZONE, stays=["a@lab", "c@lab"], **ZONES),
+    row("without a zone", "pull-out", "whole group", b, WITHOUT_ZONE, stays=["b@lab"]),
+    row("in two zones", "pull-out", "whole group", a_in("lab"), b, WITHOUT_ZONE, stays=["b@lab"]),
+    row("one of two zones", "pull-out", "group", a_in("lab"), WITHOUT_ZONE, stays=["c@lab"]),
+    row("out in one zone", "bring-back", "whole group", a_in("lab"), out("group", "ann"), stays=["a@lab"]),
     row(
-        "in the named zone",
-        "pull-out",
-        "group",
-        a_in("lab"),
-        WITHOUT_ZONE,
-        changed={"zone_id": "east"},
-        stays=["c@lab"],
-    ),
-    row(
-        "those without a zone",
-        "pull-out",
-        "group",
-        a_in("lab"),
-        WITHOUT_ZONE,
-        options={"strict": False},
-        stays=["a@lab"],
-    ),
-    row(
-        "mistyped, without its zone",
-        *("pull-out", "group", a_in("lab"), b),
+        "with a suggestion",
+        *("pull-out", "whole group", a_in("lab"), b),
         changed={"group_id": "bleu"},
         stays=["a@lab", "b@lab"],
         refusal="Did you mean 'blue'?",
@@ -172,10 +154,10 @@ ROWS = [
     row(
         "mistyped", "bring-back", "instance", b, stays=["b@lab"], refusal="Nothing was changed", reason_code="no-match"
     ),
-    row("an own rollback", "bring-back", "group", a_in("lab"), b, rolled_back("ann"), stays=["a@lab", "b@lab"]),
+    row("an own rollback", "bring-back", "whole group", a_in("lab"), b, rolled_back("ann"), stays=["a@lab", "b@lab"]),
     row(
         "another author's rollback",
-        *("bring-back", "group", a_in("lab"), b, rolled_back("bob")),
+        *("bring-back", "whole group", a_in("lab"), b, rolled_back("bob")),
         stays=["b@lab"],
         refusal="has pulled it out for 'errors'",
         reason_code="other-author",

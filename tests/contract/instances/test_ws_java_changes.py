@@ -132,7 +132,7 @@ async def test_a_canary_that_gains_a_zone_is_followed_by_a_reload_with_its_weigh
         lookup = await http.post("/api/discovery/lookup.json", json={"discoveryConfigs": [{"serviceId": "svc1"}]})
         groups = lookup.json()["services"][0]["routeRules"][0]["groups"]
         weights = {"/".join(each["groupKey"].split("/")[-2:]): each["weight"] for each in groups}
-        assert weights == {"a/stable": 9_000, "a/next": 500, "b/next": 500}
+        assert weights == {"a/stable": 90, "a/next": 5, "b/next": 5}
 
 
 @played

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from artemis.api.service.traffic import former_groups
 from artemis.api.service.traffic.former_groups import KEPT_MAX
+from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT
 from artemis.traffic.edits import Begin, End, Manage, PutLink, PutMembers, PutTags
 from artemis.traffic.model import GroupKey
 from artemis.traffic.weights import CANARY
@@ -198,11 +199,14 @@ def test_a_rule_that_is_already_too_large_can_be_changed_and_shrinks(log_format,
 
 @pytest.fixture
 def crowded(monkeypatch, request):
-    """A rule that rolled-back groups have filled until a new one was refused. Its last canary is still live."""
+    """A rule that rolled-back groups have filled until a new one was refused. Its last canary is still live.
+
+    Only the rollbacks of the previous release, which name each zone, keep a group in its rule.
+    """
     name_length, zone_count = request.param
     monkeypatch.setitem(globals(), "group", lambda number: f"v{number:0{name_length}}")
     monkeypatch.setitem(globals(), "ZONES", [f"zone-{number}" for number in range(zone_count)])
-    service = Service()
+    service = Service(PREVIOUS_FORMAT)
     for _ in range(1_000):
         service.start_release()
         try:
@@ -219,6 +223,20 @@ def crowded(monkeypatch, request):
     raise AssertionError("the rule has never become too large")
 
 
+@pytest.mark.slow
+def test_releases_that_were_rolled_back_leave_their_rule():
+    service = Service()
+    for _ in range(2 * KEPT_MAX):
+        service.start_release()
+        service.canary(10)
+        service.change("rules/rollback", group_id=group(service.number))
+        service.linked.remove(*instances(service.number))
+    assert len(service.linked_groups()) <= KEPT_MAX + 2
+    service.linked.add(*instances(1))
+    service.linked.remove(*instances(0))
+    assert service.serving() == set()
+
+
 SHAPES = [(200, 8), pytest.param((30, 4), marks=pytest.mark.repetition)]
 
 
@@ -227,6 +245,8 @@ SHAPES = [(200, 8), pytest.param((30, 4), marks=pytest.mark.repetition)]
 @pytest.mark.parametrize("remedy", ["bring-back", "delete", "promote"])
 def test_a_rule_full_of_abandoned_releases_can_be_rolled_back_and_freed(crowded, remedy):
     service, before = crowded, len(crowded.linked_groups())
+    if remedy != "bring-back":
+        old_logs.upgrade(service.linked.cluster)
     assert service.serving() == {group(0), group(service.number)}
     service.change("rules/rollback", group_id=group(service.number))
     assert service.serving() == {group(0)}

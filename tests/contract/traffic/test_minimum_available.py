@@ -208,6 +208,9 @@ def test_wait_counts_a_named_group_at_any_share(canary):
     assert "lookups list" not in canary.run("wait web --group next --count 3 --timeout 200ms", code=1)
     assert "lookups list 4" in canary.run("wait web --count 3 --timeout 200ms", code=1)
     canary.run("canary rollback web next --reason r")
+    assert canary.run("wait web --group next --count 2") == "2 instances of web in group next up\n"
+    assert "2 instances" in canary.run("wait web --group next --count 3 --timeout 200ms", code=1)
+    canary.run("pull-out web --group next --reason r")
     assert "0 instances" in canary.run("wait web --group next --timeout 200ms", code=1)
 
 

@@ -111,6 +111,7 @@ def filled(log_format: int = LOG_FORMAT) -> Registry:
     replica.actor = example(Actor)
     replica.propose(register(instance(metadata={"ü": None, "a": "b"})))
     edits = tuple(example(kind) for kind in get_args(Edit) if not kind.__name__.startswith(("Delete", "End")))
+    edits = tuple(edit for edit in edits if Manage((edit,), Author()).required_format() <= max(4, log_format))
     replica.propose(Manage(edits, example(Author)))
     replica.propose(PutToken(example(Token)))
     if log_format >= 6:

@@ -59,7 +59,7 @@ def _print_schema(context: click.Context, _option: click.Parameter, is_given: bo
     "--force",
     is_flag=True,
     help="Keep the stored value where a variable is empty or unset, accept a carriage return in a variable, "
-    "discard the staged weights of rules that change, and make the changes to tokens and issuers that their own "
+    "give most of a rule's weight to unknown groups, and make the changes to tokens and issuers that their own "
     "commands make only with --force.",
 )
 @single_option(

@@ -261,6 +261,8 @@ def subject_of(event: Mapping[str, Any]) -> str | None:
     match event.get("target"):
         case "machine":
             return f"ip={event['ip']}"
+        case "group" if event.get("all_zones"):
+            return f"group={event['group_id']}"
         case "zone" | "group":
             return "/".join([f"zone={event.get('zone_id', '')}", *([event["group_id"]] if "group_id" in event else [])])
         case _:

@@ -27,7 +27,7 @@ _CANARY_RULE = click.option("--rule", "name", metavar="RULE", default=CANARY, sh
 _STAGE = click.option(
     "--stage", is_flag=True, help="Store the weights without applying them. artemis release applies them."
 )
-_FORCE = click.option("--force", is_flag=True, help="Discard weights that are staged.")
+_FORCE = click.option("--force", is_flag=True, help="Accept a group that has no instance and never had a share.")
 
 
 def _percent(text: str) -> float:
@@ -77,7 +77,7 @@ def set_canary(service: str, group: str, percent: float, name: str, stage: bool,
     """Send PERCENT of the requests for SERVICE to GROUP, and the rest to its other groups.
 
     This creates the route rule if necessary. The group keeps its traffic share when instances or zones come and go.
-    Groups that were rolled back get none of the rest.
+    Groups that were rolled back get none of the rest, and groups without instances only if no other can take it.
 
     The Python client, Traefik, Envoy, xDS, SRV records and Consul's weights follow the share. DNS A records, Eureka,
     and the Java SDK without its RPC library have no weights: they only leave out a group whose share is 0.
@@ -95,9 +95,7 @@ def set_canary(service: str, group: str, percent: float, name: str, stage: bool,
 @_SERVICE
 @click.argument("group")
 @_CANARY_RULE
-@click.option(
-    "--force", is_flag=True, help="Discard weights that are staged, and accept a group without an available instance."
-)
+@click.option("--force", is_flag=True, help="Accept a group without an available instance.")
 @change_options
 def promote_canary(service: str, group: str, name: str, **params: Any) -> None:
     """Send all requests for SERVICE to GROUP, and end the rollbacks of groups that have no instances left.
@@ -144,7 +142,8 @@ def rule() -> None:
 def set_rule(service: str, name: str, weights: tuple[dict[str, object], ...], stage: bool, **params: Any) -> None:
     """Create a RULE of SERVICE, or replace its weights. Name every group that has a weight.
 
-    Weights are from 0 to 10000. Without a ZONE, a weight is divided among the zones of the group's instances.
+    Weights are from 0 to 10000. If none has a ZONE, each applies wherever its group runs. Otherwise the rule is
+    fixed to the zones that its groups have now.
 
     Example: artemis rule set orders colors blue=3 green=1 --reason "new hardware"
     """

@@ -37,7 +37,12 @@ _target_options = combine(
     single_option(
         "--zone", metavar="ZONE", strict=True, help="The instances in this zone: those of SERVICE, or of all services."
     ),
-    single_option("--group", metavar="GROUP", strict=True, help="The instances of SERVICE in this group, in one zone."),
+    single_option(
+        "--group",
+        metavar="GROUP",
+        strict=True,
+        help="The instances of SERVICE in this group: in all zones, unless there is --zone.",
+    ),
     single_option(
         "--region",
         metavar="REGION",
@@ -143,7 +148,7 @@ def _name(params: Row) -> str:
 
 
 def _request(params: Row) -> dict[str, object]:
-    """Return the fields that a pull-out and a bring-back share. The node finds a region or zone that is not named."""
+    """Return the fields that a pull-out and a bring-back share. The node finds a region that is not named."""
     kind, target = _target(params)
     if params["region"] is not None:
         target["region_id"] = params["region"]
@@ -164,7 +169,8 @@ def _target(params: Row) -> tuple[str, dict[str, Any]]:
             allow_long_requests()
             return "zone", {"all_services": True, "zone_id": zone}
         case True, False, False, _, True:
-            return "group", {"service_id": service, "group_id": group, "zone_id": zone or ""}
+            where = {"zone_id": zone} if zone else {"all_zones": True}
+            return "group", {"service_id": service, "group_id": group, **where}
         case _:
             raise click.UsageError(
                 "give SERVICE and INSTANCE, --ip, --zone with or without SERVICE, or SERVICE and --group"

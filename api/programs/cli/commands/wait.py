@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -25,13 +25,19 @@ WAIT_S = 60.0
 POLL_S = 0.05
 """How often the local view is counted, which makes no request."""
 HELD_POLL_S = 0.5
-"""How often a node is asked, while only held instances would complete the count."""
+"""How often a node is asked, about what a view does not tell: which instances are held, or rolled back."""
 
 
 @click.command(cls=CliCommand, short_help="Wait until enough instances are available.")
 @click.argument("service", shell_complete=service_names)
 @click.option("--count", type=click.IntRange(1), default=1, show_default=True, help="Instances to wait for.")
-@single_option("--group", metavar="GROUP", type=not_blank, strict=True, help="Count only this group, at any share.")
+@single_option(
+    "--group",
+    metavar="GROUP",
+    type=not_blank,
+    strict=True,
+    help="Count only this group: at any share, and after its rollback.",
+)
 def wait(service: str, count: int, group: str | None) -> None:
     """Wait until --count instances of SERVICE are available. The default --timeout is one minute.
 
@@ -52,21 +58,25 @@ def wait(service: str, count: int, group: str | None) -> None:
                     once.lookup(service)
                 except Unavailable as exc:
                     cause = exc.message
+        ask_at = 0.0
+        rolled_back: list[Instance] = []
         while True:
-            up: int | None
-            up, pause_s = _count(view, group), POLL_S
-            if view.stale:
-                up = None
-            elif up >= count:
-                # A view does not tell which instances are held, so ask for them before reporting success.
+            up: int | None = None if view.stale else _count(view, group)
+            pause_s = POLL_S
+            # Ask for held instances before reporting success, and now and then for those of a rolled-back group.
+            if up is not None and (up >= count or (group is not None and time.monotonic() >= ask_at)):
+                if up >= count:
+                    pause_s = HELD_POLL_S
+                ask_at = time.monotonic() + HELD_POLL_S
                 try:
-                    if held := _held(client, service):
-                        up = _count(view, group, held)
+                    rolled_back = [] if group is None else _rolled_back(client, service, group)
+                    up = _count(view, group, _held(client, service), rolled_back)
                 except Unavailable as exc:
                     up, cause = None, exc.message
                 if up is not None and up >= count:
                     break
-                pause_s = HELD_POLL_S
+            elif up is not None and rolled_back:
+                up = _count(view, group, (), rolled_back)
             if time.monotonic() >= deadline:
                 if up is None:
                     message = f"no node reported how many instances of {service} are up; {cause}"
@@ -77,8 +87,10 @@ def wait(service: str, count: int, group: str | None) -> None:
     show({"service_id": service, "up": up, "revision": view.revision}, [printable(_text(up, service, group))])
 
 
-def _count(view: ServiceView, group: str | None, held: Collection[tuple[str, str]] = ()) -> int:
-    instances = view.routed() if group is None else _serving(view, group)
+def _count(
+    view: ServiceView, group: str | None, held: Collection[tuple[str, str]] = (), others: Iterable[Instance] = ()
+) -> int:
+    instances = view.routed() if group is None else [*_serving(view, group), *others]
     return len(
         {
             counted_address(each)
@@ -94,13 +106,27 @@ def _serving(view: ServiceView, group: str | None) -> list[Instance]:
 
 def _held(client: ArtemisClient, service: str) -> set[tuple[str, str]]:
     """The canonical region and id of each instance that is listed although it may be dead."""
-    held = set[tuple[str, str]]()
-    query = {"service": service, "health": "held", "limit": "1000"}
+    rows = _rows(client, service=service, health="held")
+    return {(canonical(row.get("region_id")), canonical(row["instance_id"])) for row in rows}
+
+
+def _rolled_back(client: ArtemisClient, service: str, group: str) -> list[Instance]:
+    """The instances that only the rollback of their group keeps out. A share for the group would end that."""
+    rows = _rows(client, service=service, group=group, health="pulled-out")
+    return [Instance(**_instance_fields(row)) for row in rows if row.get("only_rolled_back")]
+
+
+def _instance_fields(row: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: row[name] for name in Instance.__struct_fields__ if name in row}
+
+
+def _rows(client: ArtemisClient, **filters: str) -> Iterator[dict[str, Any]]:
+    query = {**filters, "limit": "1000"}
     while True:
         page = client.request("/api/instances", query).content
-        held.update((canonical(row.get("region_id")), canonical(row["instance_id"])) for row in page["instances"])
+        yield from page["instances"]
         if not page.get("next"):
-            return held
+            return
         query["after"] = page["next"]
 
 

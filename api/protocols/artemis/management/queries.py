@@ -125,7 +125,8 @@ def _group_operations(body: JsonObject, traffic: Traffic) -> Row | None:
 
 
 def _with_operations(group: Group, traffic: Traffic) -> Row | None:
-    return group_operations_row(group, traffic.operations.get(group.key.canonical.target))
+    target = group.key.canonical.target
+    return group_operations_row(group, traffic.operations.get(target), *traffic.operations_on(target.in_all_zones))
 
 
 def _groups(shown: Callable[[Group], Row | None]) -> Rows:

@@ -51,9 +51,10 @@ def _names(stored: Operations) -> list[str]:
     return list(dict.fromkeys(operation.name for operation in stored.operations))
 
 
-def group_operations_row(group: Group, stored: Operations | None) -> Row | None:
-    """The operations on a group."""
-    return None if stored is None else {"groupId": group.id, "operations": _names(stored)}
+def group_operations_row(group: Group, *stored: Operations | None) -> Row | None:
+    """The operations on a group, in its zone and in all zones."""
+    names = [name for each in stored if each is not None for name in _names(each)]
+    return {"groupId": group.id, "operations": list(dict.fromkeys(names))} if names else None
 
 
 def group_row(group: Group) -> Row | None:
@@ -157,6 +158,8 @@ def log_row(row: LogRow, kind: LogKind) -> Row | None:
 
 def _subject(row: LogRow) -> Row:
     match row.subject:
+        case Target(kind="whole-group"):
+            return {"complete": row.complete, "groupId": None}  # an id names a group in one zone
         case Target() as target:
             return {**_key(target), "complete": row.complete}
         case GroupOperation(group_id=group_id):

@@ -61,7 +61,7 @@ class ChangeMessages:
     def outdated_routes(self, changes: Iterable[Change]) -> Iterator[str]:
         """The services that need a reload, because ``changes`` of instances affect the routes that lookups show.
 
-        There are two cases. The weights of the rule ``canary`` depend on the zones of the instances, so any change may
+        There are two cases. The weights of a rule by name depend on the zones of the instances, so any change may
         alter them. The groups of ``canary-route-rule`` contain copies of their instances, and the client applies
         ``delete`` only to the service's instance list, so it would keep routing to the copy.
 
@@ -78,7 +78,7 @@ class ChangeMessages:
                 continue
             is_member = view.routes.member_test()
             deleted = (change.instance for change in own if change.type == "delete")
-            if view.routes.canary is not None or (is_member is not None and any(map(is_member, deleted))):
+            if view.routes.has_rule_by_name or (is_member is not None and any(map(is_member, deleted))):
                 yield service_id
 
     def _encode(self, change: Change) -> bytes:

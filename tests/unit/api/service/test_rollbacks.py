@@ -1,88 +1,25 @@
-"""A group that was rolled back returns only on request, and no change discards staged weights unasked."""
+"""A group that was rolled back returns only on request, and a change that discards staged weights says so."""
 
 from __future__ import annotations
 
-import asyncio
 import random
-from collections import Counter
 from itertools import permutations, product
 
 import pytest
 
-from artemis.traffic.edits import DeleteRule, Manage, PutRule, SetRetention
-from artemis.traffic.model import Author, LogBounds
-from tests.support.operating import ANN, Lab, member, succeeded
+from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT
+from artemis.commands import LOG_FORMAT
+from artemis.traffic.edits import DeleteRule, Manage, PutRule
+from artemis.traffic.model import Author
+from tests.support.operating import ANN, succeeded, warnings_of
+from tests.support.rollouts import Orders
 
 
-class Orders:
-    """The service ``orders``. Each letter of ``zones`` is one instance of a group."""
-
-    def __init__(self, rule="canary", **zones_by_group):
-        self.lab, self.rule = Lab(), rule
-        self.instances = {}
-        for group, zones in zones_by_group.items():
-            self.start(group, zones)
-
-    def start(self, group, zones):
-        started = [member(f"{group}-{zone}", group_id=group, zone_id=zone) for zone in zones]
-        self.instances.setdefault(group, []).extend(started)
-        self.lab.register(*started)
-
-    def stop(self, group):
-        keys = [
-            {name: each[name] for name in ("region_id", "service_id", "instance_id")}
-            for each in self.instances.pop(group)
-        ]
-        succeeded(self.lab.api.post("/api/registry/unregister", {"instance_keys": keys}))
-
-    def _request(self, step):
-        """Parse a step such as ``set v2 10 stage``, ``weigh v1=9 v2@a=1`` or ``undo rule:colors``."""
-        verb, *words = step.split()
-        body = {"service_id": "orders", "rule": self.rule}
-        while words and (words[-1] in ("stage", "force") or ":" in words[-1]):
-            name, _, value = words.pop().partition(":")
-            body[name] = value or True
-        if verb == "set":
-            body["canary"] = {"group_id": words[0], "percent": float(words[1])}
-        elif verb == "weigh":
-            pairs = [(*word.split("=")[0].partition("@"), word.split("=")[1]) for word in words]
-            body["groups"] = [
-                {"group_id": name, "zone_id": zone or None, "weight": int(weight)} for name, _, zone, weight in pairs
-            ]
-        elif words:
-            body["group_id"] = words[0]
-        paths = {"weigh": "rules/set", "undo": "rules/rollback", "release": "release"}
-        return paths.get(verb, f"rules/{verb}"), body
-
-    def do(self, *steps):
-        for step in steps:
-            path, body = self._request(step)
-            effect = self.lab.change(path, **body)
-        return effect
-
-    def refusal(self, step):
-        """The message with which a step and its dry run are refused."""
-        path, body = self._request(step)
-        message = self.lab.refusal(path, **body)
-        assert message in self.lab.api.post(f"/api/{path}", {**body, **ANN, "dry_run": True}).text
-        return message
-
-    def commit(self, command):
-        asyncio.run(self.lab.cluster["n1"].propose(command, timeout_ms=1_000))
-
-    def shares(self):
-        (rule,) = [each for each in self.lab.get("traffic")["rules"] if each["name"] == self.rule]
-        shares = Counter()
-        for each in rule["groups"]:
-            shares[each["group_id"].lower()] += 100 * each["effective_share"]
-        return pytest.approx(dict(+shares), abs=0.1)
-
-    def out(self):
-        return {f"{each['group_id']}@{each['zone_id']}".lower() for each in self.lab.get("traffic")["out"]}
-
-    def listed(self):
-        """The groups that a caller gets that ignores rules."""
-        return {each["group_id"].lower() for each in self.lab.service()["instances"]}
+@pytest.fixture(autouse=True, params=["stored", pytest.param("held", marks=pytest.mark.slow)])
+def is_held(request, monkeypatch):
+    """While an upgrade is held, the operation log is the memory of a rule, and a rollback is a pull-out per zone."""
+    monkeypatch.setattr(Orders, "log_format", PREVIOUS_FORMAT if request.param == "held" else LOG_FORMAT)
+    return request.param == "held"
 
 
 RULES = pytest.mark.parametrize("rule", ["canary", "colors"])
@@ -121,19 +58,20 @@ def test_the_weights_of_a_rule_that_java_restores_are_its_first() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("staged", [False, True])
-def test_a_trimmed_log_gives_the_whole_earlier_weights_or_none(staged) -> None:
+def test_a_trimmed_log_gives_the_whole_earlier_weights_or_none(staged, is_held) -> None:
     restored = []
     for rows in range(1, 16):
         orders = Orders(v1="a", v2="a", v3="a")
         orders.do("weigh v1=50 v2=25 v3=25")
         for weights in ("v1=50 v2=40 v3=10", "v1=50 v2=10 v3=40"):
             orders.do(*([f"weigh {weights} stage", "release"] if staged else [f"weigh {weights}"]))
-        orders.commit(SetRetention(LogBounds(rows=rows)))
+        orders.trim_log(rows)
         response = orders.lab.api.post("/api/rules/rollback", {"service_id": "orders", "rule": "canary", **ANN})
         if "no earlier weights" not in response.text:
             assert orders.shares() == {"v1": 50, "v2": 40, "v3": 10}, rows
             restored.append(rows)
-    assert restored == list(range(11 if staged else 12, 16))
+    fewest_rows = 11 if staged else 12
+    assert restored == list(range(fewest_rows if is_held else 1, 16))
 
 
 # Groups that were rolled back
@@ -142,21 +80,25 @@ def test_a_trimmed_log_gives_the_whole_earlier_weights_or_none(staged) -> None:
 @RULES
 @pytest.mark.parametrize("step", ["rollback v3", "set v3 0", "set V3 40"])
 @pytest.mark.parametrize("since", ["nothing", "new zone", "one zone back", "rule deleted", "log trimmed"])
-def test_the_rest_never_goes_to_a_group_that_was_rolled_back(rule, step, since) -> None:
+def test_the_rest_never_goes_to_a_group_that_was_rolled_back(rule, step, since, is_held) -> None:
     orders = Orders(rule, v1="ab", V2="ab")
     orders.do("set v2 10", "rollback v2")
     if since == "new zone":
         orders.start("v2", "c")
     elif since == "one zone back":
-        orders.lab.change("bring-back", group={"service_id": "orders", "zone_id": "a", "group_id": "v2"})
+        one_zone = {"service_id": "orders", "zone_id": "a", "group_id": "v2"}
+        if is_held:
+            orders.lab.change("bring-back", group=one_zone)
+        else:
+            assert orders.lab.refusal("bring-back", group=one_zone).endswith("artemis bring-back orders --group v2")
     elif since == "rule deleted":
         orders.do("delete")
     elif since == "log trimmed":
-        orders.commit(SetRetention(LogBounds(rows=1)))
+        orders.trim_log()
     orders.start("v3", "ab")
     orders.do("set v3 100", step)
     assert orders.shares() == ({"v1": 60, "v3": 40} if "40" in step else {"v1": 100})
-    zones = {"new zone": "abc", "one zone back": "b"}.get(since, "ab")
+    zones = {"new zone": "abc", "one zone back": "b" if is_held else "ab"}.get(since, "ab")
     assert {each for each in orders.out() if "v2" in each} == {f"v2@{zone}" for zone in zones}
 
 
@@ -164,7 +106,7 @@ def test_the_rest_never_goes_to_a_group_that_was_rolled_back(rule, step, since) 
 def test_the_rest_goes_to_a_group_that_only_has_no_share_or_was_brought_back() -> None:
     orders = Orders(v1="a", v2="a", v3="a", v4="a")
     orders.do("weigh v1=8 v2=1 v3=1", "set v2 0", "rollback v3")
-    orders.lab.change("bring-back", group={"service_id": "orders", "zone_id": "a", "group_id": "v3"})
+    orders.lab.change("bring-back", group={"service_id": "orders", "all_zones": True, "group_id": "v3"})
     for stopped, successor in ("v1", "v3"), ("v3", "v2"):
         orders.do("set v4 100")
         orders.stop(stopped)
@@ -267,19 +209,12 @@ def with_staged_weights():
     return orders
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("step", ["set v2 20", "set v2 10", "set v2 0 stage", "weigh v1=1 v2=3 v3=0", "promote v2"])
-def test_discarding_staged_weights_takes_force(step) -> None:
+@pytest.mark.parametrize(
+    "step", ["set v2 20", "set v2 10", "set v2 2", "weigh v1=1 v2=3 v3=0", "promote v1", "rollback v2", "undo"]
+)
+def test_a_change_reports_the_staged_weights_that_it_discards(step) -> None:
     orders = with_staged_weights()
-    assert orders.refusal(step).endswith("Release them first. To discard them, set force to true")
-    orders.do(f"{step} force", "release")
-    assert orders.shares() != {"v1": 50, "v2": 50}
-
-
-@pytest.mark.parametrize("step", ["rollback v2", "undo", "set v2 0", "weigh v1=1 V2=0"])
-def test_staged_weights_do_not_block_a_rollback_or_a_share_of_0(step) -> None:
-    orders = with_staged_weights()
-    assert [each["code"] for each in orders.do(step)["warnings"]] == ["replaced"]
+    assert ("replaced", "This discards the staged weights of the rule: v2 50%, v1 50%.") in warnings_of(orders.do(step))
     assert [each["code"] for each in orders.do("release")["warnings"]] == ["unchanged"]
 
 

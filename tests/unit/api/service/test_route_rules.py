@@ -166,11 +166,10 @@ def test_a_rollback_hides_the_canary_until_it_gets_a_weight_again(percent) -> No
     assert served_shares(lab) == {"stable": 95, "next": 5}
 
 
-def test_a_rollback_to_instances_that_are_down_needs_confirmation() -> None:
+def test_a_rollback_to_instances_that_are_down_is_refused() -> None:
     lab = Lab(member("s", group_id="stable", status="down"), member("n", group_id="next"))
     assert lab.change("rules/set", **RULE, canary=canary(10))["summary"] == "next 100%, stable 0%"
-    effect = lab.change("rules/rollback", **RULE, group_id="next")
-    assert (effect["needs_confirmation"], effect["warnings"][0]["code"]) == (True, "none-available")
+    assert "no serving instances outside group 'next'" in lab.refusal("rules/rollback", **RULE, group_id="next")
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ from artemis.api.node.app import create_app
 from artemis.api.service import slicing
 from artemis.api.service.traffic import availability, coverage, effects
 from artemis.traffic.model import Target
-from tests.support.operating import ANN, Lab, member, succeeded, warnings_of
+from tests.support.operating import ANN, Lab, member, succeeded, transition, warnings_of
 
 V1 = {"instance": {"service_id": "vault", "instance_id": "v1"}}
 V2 = {"instance": {"service_id": "vault", "instance_id": "v2"}}
@@ -232,6 +232,6 @@ def test_the_slices_of_a_zone_preview_do_not_grow_with_the_registry(instances_pe
     def longest_with(count):
         lab = Lab(*(member(f"i{number}", f"s{number // instances_per_service}") for number in range(count)))
         zone = Target("zone", "lab", "", "a")
-        return longest_slice(effects.measure(lab.cluster["n1"].registry, None, zone, None, was_out=False, is_out=True))
+        return longest_slice(effects.measure(lab.cluster["n1"].registry, None, transition(zone, False, True), None))
 
     assert longest_with(1_000) < 1.5 * longest_with(100)

@@ -12,6 +12,7 @@ from artemis import snapshot
 from artemis.api.service.apply import export, service
 from artemis.apply import ownership
 from artemis.catalog.commands import Quota, SetQuota
+from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT
 from artemis.keys.model import PutKey, WriteKeys
 from artemis.transactions import Transaction
 from tests.support.applying import Site, instance, rule, write
@@ -145,7 +146,7 @@ def test_an_apply_gives_a_rolled_back_group_no_share_in_a_new_zone(site, name, p
     assert site.shares("db") == {"stable": 100, "next": 0}
     site.assert_matches("-f team")
 
-    site.post("bring-back", group={"service_id": "db", "zone_id": "", "group_id": "next"}, **ANN)
+    site.post("bring-back", group={"service_id": "db", "all_zones": True, "group_id": "next"}, **ANN)
     assert "rolled back" not in site.run("apply -f team")
     assert site.shares("db") == {"stable": 100 - percent, "next": percent}
 
@@ -179,18 +180,16 @@ def test_a_prune_keeps_a_rolled_back_group_out_of_its_new_zone(site):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("percent", "option"), [(20, "--force"), (0, "")])
-def test_an_apply_discards_staged_weights_only_with_force_or_for_a_drain(site, percent, option):
+@pytest.mark.parametrize("percent", [20, 0])
+def test_an_apply_discards_staged_weights_only_if_it_changes_the_rule(site, percent):
     write(TEAM, instances=ALL_KINDS["instances"], rules=[rule(stable=90, next=10)])
     site.run("apply -f team")
     site.post(
         "rules/set", service_id="db", rule="canary", canary={"group_id": "next", "percent": 50}, stage=True, **ANN
     )
     assert "staged" not in site.run("apply -f team")
-    write(TEAM, instances=ALL_KINDS["instances"], rules=[rule(stable=80, next=20)])
-    assert "has staged weights" in site.refused("apply -f team")
     write(TEAM, instances=ALL_KINDS["instances"], rules=[rule(stable=100 - percent, next=percent)])
-    assert "discards the staged weights" in site.run(f"apply -f team {option}")
+    assert "discards the staged weights" in site.run("apply -f team")
     assert site.shares("db") == {"stable": 100 - percent, "next": percent}
 
 
@@ -225,8 +224,7 @@ def test_a_rule_matches_while_its_groups_grow_and_shrink(site, name):
     site.run("apply -f team")
     register(site, member(5, "blue", "b"), member(6, "blue", "b"))
     site.assert_matches("-f team")
-    register(site, member(7, "green", "b"))  # only a canary covers a new zone by itself
-    assert ("1 updated" in site.run("apply -f team")) == (name != "canary")
+    register(site, member(7, "green", "b"))
     assert site.shares("db") == {"blue": 70, "green": 30}
     site.assert_matches("-f team")
     write(TEAM, rules=[rule(name=name, blue=69, green=31)])
@@ -235,6 +233,19 @@ def test_a_rule_matches_while_its_groups_grow_and_shrink(site, name):
     site.run("apply -f team")
     assert site.shares("db") == {"blue": 0, "green": 100}
     site.assert_matches("-f team")
+
+
+def test_a_rule_of_the_previous_release_becomes_by_name_with_its_next_apply(site):
+    site.use_log_format(PREVIOUS_FORMAT)
+    register(site, instance("b1", group_id="blue", zone_id="a"), instance("g1", group_id="green", zone_id="a"))
+    write(TEAM, rules=[rule(name="colors", blue=70, green=30)])
+    site.run("apply -f team")
+    site.assert_matches("-f team")
+    site.finish_upgrade()
+    assert "1 updated" in site.run("apply -f team")
+    register(site, instance("g2", group_id="green", zone_id="b"))
+    site.assert_matches("-f team")
+    assert "zone_id" not in site.run("export").partition("rules:")[2]
 
 
 def test_a_canary_may_come_before_its_instances(site):

@@ -137,13 +137,12 @@ def test_a_typo_is_a_warning_unless_strict(artemis, line, hint) -> None:
 
 
 @pytest.mark.parametrize("line", ["canary set shop b 20", "rule set shop canary a=4 b=1", "canary promote shop b"])
-def test_discarding_staged_weights_takes_force(artemis, client, line) -> None:
+def test_discarding_staged_weights_is_reported(artemis, client, line) -> None:
     client.register_all(Instance(service_id="shop", instance_id=name, url="http://a/", group_id=name) for name in "ab")
     for setup in ("canary promote shop a", "canary set shop b 50 --stage"):
         assert artemis(f"{setup} --reason x").code == 0
-    refused = artemis(f"{line} --reason x")
-    assert (refused.code, refused.out, "--force" in refused.err) == (2, "", True)
-    assert "b 0% -> " in artemis(f"{line} --reason x --force").out
+    changed = artemis(f"{line} --reason x")
+    assert ("b 0% -> " in changed.out, "discards the staged weights of the rule: " in changed.err) == (True, True)
 
 
 @pytest.mark.slow
