@@ -21,7 +21,7 @@ from artemis.client.results import Reply
 from artemis.errors import InvalidInput
 from artemis.model import Instance
 
-DRAIN_S = 3.0
+DRAIN_S = 5.0
 """How long a server keeps serving after it has unregistered, by default. The same as for ``artemis run --drain``."""
 TTL_MS_MIN = 1_000
 """The shortest TTL that nodes accept by default. A lower value was most likely meant as seconds."""

@@ -13,7 +13,7 @@ import (
 )
 
 const address = "127.0.0.1:9001"
-const drain = 3 * time.Second // time for callers to learn that the instance is gone
+const drain = 5 * time.Second // time for callers to learn that the instance is gone
 const names = `"region_id":"lab","service_id":"orders","instance_id":"orders-1"`
 const instance = `{"instances":[{` + names + `,"url":"http://` + address + `/","lease_ttl_ms":20000}]}`
 const key = `{"instance_keys":[{` + names + `}]}`

@@ -24,7 +24,7 @@ def test_the_go_example_unregisters_at_another_node_and_then_drains(tmp_path):
         for number, node in enumerate(cluster.ids, 1):
             source = source.replace(f':808{number}"', f':{cluster.addresses[node].http_port}"')
         # Neither the lease nor the drain may end by itself during the test.
-        source = source.replace("20000", "600000").replace("drain = 3 * time.Second", "drain = time.Hour")
+        source = source.replace("20000", "600000").replace("drain = 5 * time.Second", "drain = time.Hour")
         (tmp_path / "main.go").write_text(source)
         subprocess.run(["go", "build", "-o", "orders", "main.go"], cwd=tmp_path, check=True, timeout=600)
         program = stack.enter_context(programs.running(tmp_path, str(tmp_path / "orders")))

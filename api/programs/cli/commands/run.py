@@ -46,7 +46,7 @@ from artemis.model import Instance
     "--drain",
     metavar="TIME",
     type=seconds_or_zero,
-    default="3s",
+    default="5s",
     show_default=True,
     help="Delay between unregistering and forwarding SIGTERM, so that clients can move away.",
 )
