@@ -17,7 +17,7 @@ import orjson
 from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES, BoundedCache
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.discovery.omissions import Requirement
-from artemis.api.service.discovery.routing import EMPTY_TABLE, NO_RULE, Router, RoutingTable
+from artemis.api.service.discovery.routing import EMPTY_TABLE, Router, RoutingTable
 from artemis.api.service.slicing import (
     BATCH_BYTES,
     HEAVY_BATCH_SIZE,
@@ -36,6 +36,7 @@ from artemis.catalog.services import ServiceView
 from artemis.changes import Change
 from artemis.model import Instance, Record
 from artemis.traffic.routes import Routes
+from artemis.traffic.weights import NO_RULE
 
 _Key = tuple["ServiceEncoder", str] | tuple["ServiceEncoder", str, int]
 """Cache key: an encoder and a service id, plus the part number if a large service is cached in parts."""
@@ -126,7 +127,8 @@ class ServiceEncoder:
     def without_rule(self) -> ServiceEncoder:
         """The base encoder, which applies no route rule.
 
-        A service without routes is encoded alike under every rule, so using this encoder caches it only once.
+        A service without routes and without a weight of 0 is encoded alike under every rule, so using this encoder
+        caches it only once.
         """
         return self._base or self
 
@@ -237,7 +239,7 @@ class EncodedServices:
         work = size = 0
         for service in services:
             work += 1
-            variant = encoder if service.routed else encoder.without_rule
+            variant = encoder if service.may_exclude else encoder.without_rule
             if wanted is not None:
                 records = await self.visible_records(service, wanted, with_hidden=encoder.lists_hidden)
                 fragment = b""
@@ -267,7 +269,7 @@ class EncodedServices:
 
         Only for formats of plain lines. The view must be frozen.
         """
-        encoder = encoder if service.routed else encoder.without_rule
+        encoder = encoder if service.may_exclude else encoder.without_rule
         version, table = self.version(service), await self._router.table(service, encoder.rule, encoder.requirement)
         records = await self.visible_records(service, wanted, with_hidden=encoder.lists_hidden)
         for number, some in enumerate(chunks(records, LIGHT_BATCH_SIZE)):

@@ -17,6 +17,7 @@ from zlib import crc32
 
 from artemis.model import InstanceKey, Record, canonical
 from artemis.traffic.routes import Routes
+from artemis.traffic.weights import own_weight
 
 _DIGEST_MASK = 2**64 - 1
 _NOTHING: frozenset[int] = frozenset()
@@ -24,11 +25,37 @@ _NOTHING: frozenset[int] = frozenset()
 Version = tuple[int, frozenset[int]]
 """The revision of a service, and the ids of its held leases. Holding a lease does not change the revision."""
 
+_WEIGHT_KEY = b"\xa6weight"
+"""The metadata key ``weight`` in an encoded instance. A short value follows after one byte for its length."""
+
+
+def is_weightless(record: Record) -> bool:
+    """Whether the instance of a record has the weight 0. Decodes few instances, because every write comes here."""
+    encoded = record.encoded
+    position = encoded.find(_WEIGHT_KEY)
+    while position >= 0:
+        position += len(_WEIGHT_KEY)
+        if encoded.startswith(b"0", position + 1):
+            return not own_weight(record.instance)
+        position = encoded.find(_WEIGHT_KEY, position)
+    return False
+
 
 class ServiceView:
     """A service with instances or routes. Valid until the next ``apply``, or forever if it is frozen. Read only."""
 
-    __slots__ = ("_by_name", "_owner", "_service_key", "_size", "held", "hidden", "revision", "routes", "service_id")
+    __slots__ = (
+        "_by_name",
+        "_owner",
+        "_service_key",
+        "_size",
+        "held",
+        "hidden",
+        "revision",
+        "routes",
+        "service_id",
+        "weightless_count",
+    )
 
     def __init__(
         self,
@@ -40,6 +67,7 @@ class ServiceView:
         held: frozenset[int] = frozenset(),
         hidden: Set[int] = _NOTHING,
         routes: Routes | None = None,
+        weightless_count: int = 0,
     ) -> None:
         """Take ownership of ``by_name``. Only the index whose owner token is ``owner`` may modify the view in place."""
         self.service_id = service_id
@@ -60,6 +88,8 @@ class ServiceView:
         """Lease ids of the instances that lookups do not list, such as drained instances (``Part.hides``)."""
         self.routes = routes
         """Route rules and static instances, with canary members not filled in. None unless it is ``routed``."""
+        self.weightless_count = weightless_count
+        """Number of records, listed or not, for which ``is_weightless`` holds."""
         self._owner = owner
         self.held = held
         """Lease ids of the instances that may be dead: their lease or a check is held, or their region's import is
@@ -96,6 +126,11 @@ class ServiceView:
         """Whether the service has groups, rules or static instances, counting deleted ones that are not forgotten."""
         return self.routes is not None
 
+    @property
+    def may_exclude(self) -> bool:
+        """Whether a serving instance may have a share of 0. If not, readers need not compute shares."""
+        return self.routes is not None or self.weightless_count > 0
+
     def frozen(self) -> ServiceView:
         """Freeze and return this view. The next write to the service then works on a copy."""
         self._owner = None
@@ -114,6 +149,7 @@ class ServiceView:
             held=held,
             hidden=self.hidden,
             routes=self.routes,
+            weightless_count=self.weightless_count,
         )
 
     def find(self, key: InstanceKey) -> Record | None:
@@ -345,6 +381,10 @@ class ServiceIndex:
                 service._by_name[record.instance_id] = record
             else:
                 service.add(record)
+        if is_weightless(record):
+            service.weightless_count += 1
+        if service.weightless_count and replaced is not None and is_weightless(replaced):
+            service.weightless_count -= 1
         if replaced is not None and service.hidden:
             self.hide(replaced, record.revision, hidden=False)
         if hidden:
@@ -368,6 +408,10 @@ class ServiceIndex:
         """Store ``new`` instead of ``old``, which has the same key and lease."""
         service, growth = self._owned(new.service_key.service_id), new.size - old.size
         service.add(new)
+        if is_weightless(new):
+            service.weightless_count += 1
+        if service.weightless_count and is_weightless(old):
+            service.weightless_count -= 1
         self.hide(new, revision, hidden=hidden)
         self._digest += _checksum(new) - _checksum(old)
         self.size_bytes += growth
@@ -379,6 +423,8 @@ class ServiceIndex:
         service = self._owned(key.service_id)
         service.revision = revision
         del service._by_name[service._name(key)]
+        if service.weightless_count and is_weightless(record):
+            service.weightless_count -= 1
         if not service._by_name:
             self._id_indexes.pop(key.service_id, None)
         elif key.service_id in self._id_indexes:
@@ -417,6 +463,7 @@ class ServiceIndex:
         self._digest += digest_of(records)
         self.instance_count += len(records)
         service._size = sum([record.size for record in records])
+        service.weightless_count = sum(map(is_weightless, records))
         self.size_bytes += service._size
         self.hidden_count += len(service.hidden)
 
@@ -433,6 +480,7 @@ class ServiceIndex:
                 self._owner,
                 hidden=set(service.hidden) or _NOTHING,
                 routes=service.routes,
+                weightless_count=service.weightless_count,
             )
             service._size = size
             self._services[service_id] = service

@@ -7,13 +7,14 @@ applies to the group's instances wherever they run. So a group keeps its share w
 ``canary`` is always by name. In a rule *by zone*, each zone of a group has its own weight.
 
 Within a group, instances divide its share by their own weights. The share of a group without serving instances goes
-to the other groups.
+to the other groups. So an instance with a weight of 0, its own or its group's, gets no requests while another can take
+them.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import product
 from math import gcd
 from typing import NamedTuple
@@ -22,6 +23,8 @@ from artemis.model import Instance, canonical
 
 CANARY = "canary"
 """Name of the route rule that applies unless a caller chooses another."""
+NO_RULE = "none"
+"""The rule name with which a caller asks for all instances, with their own weights."""
 DEFAULT_GROUP = "default"
 """Group of the instances that name none."""
 WEIGHT_MAX = 10_000
@@ -54,6 +57,18 @@ class Rule(NamedTuple):
 
 Pools = tuple[str, ...]
 """The pools of an instance. A pool is a set of instances with one weight: a group name or a group path."""
+
+
+def applied_rule(name: str | None, names: Container[str]) -> str | None:
+    """Return which of a service's rules applies to a caller that asks for ``name``. All names are canonical.
+
+    A caller often names one rule for all the services that it calls. Those that lack it keep their canary.
+    """
+    if not name or name == NO_RULE:
+        return None
+    if name in names:
+        return name
+    return CANARY if CANARY in names else None
 
 
 def own_weight(instance: Instance) -> int:
@@ -123,6 +138,15 @@ class TrafficSplit:
             # because it would otherwise get no traffic.
             return (self._heaviest,)
         return pools
+
+    def gives_weight(self, instance: Instance, *, is_failover: bool = False) -> bool:
+        """Whether the rule gives a group of the instance a weight. True if there is no rule.
+
+        Unlike a share, this does not depend on the other instances: one without a weight is only a last resort.
+        """
+        if not self.weights:
+            return True
+        return any(self.weights[pool] for pool in self.pools_of(instance, is_failover=is_failover))
 
     def _pools_at(self, instance: Instance, is_failover: bool) -> Pools:
         pool = self._pool_by_path.get(group_path(instance))

@@ -20,6 +20,7 @@ from artemis.client import AsyncArtemisClient
 from artemis.client.runtime.base import Environment
 from tests.agreement import expected, views
 from tests.agreement.expected import Shares
+from tests.agreement.rules import SERVING
 from tests.support import xds
 
 WAIT_S = 60
@@ -401,7 +402,7 @@ class XdsGrpc(Follower):
         if not name.startswith("primary."):
             return views.envoy_priorities(region, name)
         rows = [row for row in region.table(name.removeprefix("primary.")) if not row.instance.has_host_name]
-        return [Shares({row.address: 1}) for row in rows if row.is_primary and row.share]
+        return [Shares({row.address: 1}) for row in rows if row.is_primary and row.state in SERVING]
 
 
 class XdsEnvoy(XdsGrpc):

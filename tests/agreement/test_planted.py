@@ -23,7 +23,7 @@ BUGS = {
         "why",
     ),
     "shares outlive their revision": (
-        ("api.service.discovery.routing:Router.table_under", "entry[0] != version", "False"),
+        ("api.service.discovery.routing:Router._cached", "entry[0] != version", "False"),
         "traefik",
     ),
     "the instances of a group get equal shares": (

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable
+from dataclasses import replace
 from ipaddress import ip_address
 from typing import NamedTuple
 
@@ -214,7 +215,12 @@ async def dns_a(site, name):
     return sorted(each.address for each in await site.resolve(dns_name(name), "A") if each.rdtype.name == "A")
 
 
-@view(expected.tags)
+def tags_by_query(rows):
+    """As ``expected.tags``, but a query for the primary ignores shares."""
+    return {row.address: {"primary"} for row in rows if row.is_primary and row.state in SERVING} | expected.tags(rows)
+
+
+@view(tags_by_query)
 async def dns_tags(site, name):
     found = defaultdict(set)
     for tag in ("blue", "green", "primary"):
@@ -348,7 +354,7 @@ async def consul_tags(site, name):
     return {consul_address(each): {tag for tag in each["Tags"] if "=" not in tag} for each in usable(entries)}
 
 
-@view(lambda rows: consul_statuses([row for row in rows if row.is_primary]))
+@view(lambda rows: consul_statuses([replace(row, share=row.state in SERVING) for row in rows if row.is_primary]))
 async def consul_primary(site, name):
     """An importer cannot depose another region's primary. If it pulls out the copy, that is critical."""
     entries = await site.get(consul_target("health/service", name, "tag=primary"))

@@ -29,6 +29,7 @@ from artemis.api.http.requests import ApiRequest
 from artemis.api.protocols.common.lists import LineBatch
 from artemis.api.protocols.common.responses import refusal_for
 from artemis.api.service.discovery.consistency import ReadOptions, ReadResult
+from artemis.api.service.discovery.routing import rule_for
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE
 from artemis.catalog.services import ServiceView
 from artemis.errors import Unavailable
@@ -121,7 +122,7 @@ def read_selection(deps: Dependencies, query: Sequence[tuple[str, str]], default
     metadata = [(key, value) for key, _, value in pairs]
     wanted = deps.layer.discovery.instance_filter(given["region"], given["zone"], metadata, given["tag"])
     healthy = None if "true" in given["all"] else True
-    rule = read_rule(query, default_rule)
+    rule = rule_for(given["tag"], read_rule(query, default_rule))
     return Selection(tuple(services.values()) or None, wanted, healthy, tuple(given["from"]), rule)
 
 

@@ -4,7 +4,7 @@
 - A tag for Traefik, which ignores ``Weights``.
 - A check. It is critical at a share of 0, which hides the instance from clients that know no weights.
 
-An instance whose own weight is 0 has a share of 0, with or without a rule.
+An instance whose own weight is 0 has a share of 0 while another serves, with or without a rule.
 """
 
 from __future__ import annotations

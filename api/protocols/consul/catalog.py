@@ -37,6 +37,7 @@ from artemis.api.protocols.consul.rows import (
 from artemis.api.protocols.consul.service_names import ServiceNameLists, line_of
 from artemis.api.service.consul.catalog import node_name_of
 from artemis.api.service.consul.nodes import MEMBERS_SERVICE
+from artemis.api.service.discovery.routing import rule_for
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
 from artemis.api.service.work import hold
 from artemis.catalog.alarms import covers
@@ -147,6 +148,8 @@ class CatalogRoutes:
         rows = self._rows_for(region, request, None)
         if shape is _checks:  # a check does not contain its node's metadata, so ``wanted`` cannot apply ``node-meta``
             return joined(_service_checks(request, rows, service_id, wanted))
+        tags = [value for name, value in request.query if name == "tag"]
+        rows = rows.with_rule(rule_for(tags, read_rule(request.query)))
         return joined(selected(rows.of_instances(shape, service_id), wanted))
 
     def _service_version(self, region: str | None, service_id: str) -> Hashable:

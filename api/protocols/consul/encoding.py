@@ -112,7 +112,10 @@ class Encoder:
             # service.
             service = replace(service, address=registration.node.address)
         checks = list(_checks(record, registration, CHECK_PREFIX + service.id))
-        if (share := table.share(record) if service.weights[0] else NO_SHARE) is not None:
+        share = table.share(record)
+        if share is None and not service.weights[0]:
+            share = NO_SHARE  # Consul forbids the weight 0, so only the check can show it
+        if share is not None:
             checks.append(share_check(service, share))
         pulled_out = table.state(record, instance) is State.PULLED_OUT
         node_explains_it = any(check["Type"] == "maintenance" for check in node_checks)

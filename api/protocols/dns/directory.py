@@ -35,13 +35,13 @@ from artemis.api.service.consul.nodes import MEMBERS_SERVICE
 from artemis.api.service.discovery.catalog import CatalogReads
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.discovery.omissions import Requirement
-from artemis.api.service.discovery.routing import Endpoint, Router, RoutingTable
+from artemis.api.service.discovery.routing import Endpoint, Router, RoutingTable, rule_for
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices, weight
 from artemis.catalog.roles import PRIMARY_TAG, PRIMARY_TOKEN
 from artemis.catalog.services import ServiceView
 from artemis.model import Record, canonical
-from artemis.traffic.weights import integer_weights
+from artemis.traffic.weights import CANARY, integer_weights
 
 VIEW = "dns"
 FRESH_MS = 200
@@ -100,7 +100,8 @@ class NameDirectory:
                 version = hash((service_id, tag, service.version, self._filters.generation))
                 if version == lookup.version:
                     return None
-                table = await self._router.table(service.frozen(), requirement=Requirement.HOST_AND_PORT)
+                rule = rule_for(() if tag is None else (tag,), CANARY)
+                table = await self._router.table(service.frozen(), rule, Requirement.HOST_AND_PORT)
                 records = await self._filters.apply(service.service_id, service.records)
                 fresh_ms = FRESH_MS + int(len(records) * FRESH_MS_PER_RECORD)
                 hosts, is_volatile = await self._hosts(table, records, tag, with_text=lookup.with_text)

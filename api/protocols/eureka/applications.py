@@ -193,8 +193,8 @@ class Applications:
     ) -> AsyncIterator[LineBatch]:
         """The last change of each instance, by service.
 
-        Under a canary rule, a change of the rule or of one instance may move any other instance's traffic share to or
-        from 0, which changes its Eureka status. So all instances of such a service are sent.
+        If a service has a canary rule or an instance of weight 0, a change of the rule or of one instance may move any
+        other instance's traffic share to or from 0, which changes its Eureka status. So all its instances are sent.
         """
         changes, whole = await self._last_changes(recent, regions)
         lines: defaultdict[str, list[bytes]] = defaultdict(list)
@@ -215,9 +215,10 @@ class Applications:
         yield [(name, part) for name, parts in lines.items() for part in parts if part]
 
     async def _last_changes(self, recent: RecentChanges, regions: Regions) -> tuple[list[InstanceChange], set[str]]:
-        """The last change of each instance, and the services whose canary traffic shares may have changed."""
+        """The last change of each instance, and the services whose traffic shares may have changed."""
         last: dict[InstanceKey, InstanceChange] = {}
         whole: set[str] = set()
+        seen: set[str] = set()
         slicer = Slicer(LIGHT_BATCH_SIZE)
         for change in reversed(recent.changes if recent.is_complete else ()):
             if change.clock_ms < recent.since_ms:
@@ -225,8 +226,9 @@ class Applications:
             service_id = change.service_id
             if isinstance(change, InstanceChange) and is_merged(change, regions):
                 last.setdefault(change.key, change)
-            may_matter = service_id not in whole and self._catalog.had_canary(service_id)
-            if may_matter and (change.type == "reload" or self._catalog.has_canary(service_id)):
+            has_shares = service_id not in seen and self._catalog.has_shares(service_id)
+            seen.add(service_id)
+            if has_shares or (change.type == "reload" and self._catalog.had_canary(service_id)):
                 whole.add(service_id)
             await slicer.spend()
         return list(last.values()), whole

@@ -45,7 +45,7 @@ class ListedInstance(NamedTuple):
     ip: str
     state: State
     is_excluded: bool
-    """Whether the canary rule gives the instance no traffic. Eureka has no weights, so it is ``OUT_OF_SERVICE``."""
+    """Whether the instance has a traffic share of 0. Eureka has no weights, so it is ``OUT_OF_SERVICE``."""
 
     @property
     def pulled_out(self) -> bool:

@@ -17,8 +17,9 @@ from artemis.api.common.instance_states import State
 from artemis.api.common.text import whole_number
 from artemis.api.protocols.common.targets import JSON_LINE, SEPARATOR
 from artemis.api.protocols.common.views import View
-from artemis.api.service.discovery.routing import NO_RULE, Endpoint
+from artemis.api.service.discovery.routing import Endpoint
 from artemis.model import Member, canonical
+from artemis.traffic.weights import NO_RULE
 
 _META = "__meta_artemis_"
 _NO_LABEL = re.compile(r"[^a-zA-Z0-9_]")

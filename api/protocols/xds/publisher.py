@@ -21,7 +21,7 @@ from artemis.api.protocols.xds.names import Selector, selectors_of
 from artemis.api.service.discovery.feed import Behind
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.discovery.omissions import Requirement
-from artemis.api.service.discovery.routing import Endpoint
+from artemis.api.service.discovery.routing import ANY_SHARE, Endpoint
 from artemis.api.service.layer import ServiceLayer
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, joined, slices
 from artemis.catalog.roles import PRIMARY_TAG
@@ -46,26 +46,21 @@ LINGER_S = 600.0
 """How long a service stays in the list of all services after its last instance, so that Envoy keeps its cluster."""
 
 
-def _line(endpoint: Endpoint) -> bytes:
-    if not endpoint.weight:
-        return b""  # clients reject a weight of 0
-    return _encode_target(endpoint, endpoint.weight)
-
-
 def _primary_line(endpoint: Endpoint) -> bytes:
     if PRIMARY_TAG not in map(canonical, endpoint.tags):
         return b""
-    # A primary may have weight 0 to avoid the service's ordinary calls, but must still get those for ``primary.NAME``.
-    return _encode_target(endpoint, max(1, endpoint.weight))
+    return _line(endpoint)
 
 
-def _encode_target(endpoint: Endpoint, weight: int) -> bytes:
+def _line(endpoint: Endpoint) -> bytes:
     host = endpoint.host
     if host.startswith("::ffff:"):
         host = str(IPv6Address(host).ipv4_mapped or host)  # Envoy cannot connect to an IPv4-mapped address
     region = endpoint.region[:LOCALITY_CHARACTERS_MAX]
     zone = (endpoint.instance.zone_id or "")[:LOCALITY_CHARACTERS_MAX]
-    return msgspec.json.encode(Target(host, endpoint.port, weight, region, zone, _weight_class(endpoint))) + b"\n"
+    return (
+        msgspec.json.encode(Target(host, endpoint.port, endpoint.weight, region, zone, _weight_class(endpoint))) + b"\n"
+    )
 
 
 def _weight_class(endpoint: Endpoint) -> str:
@@ -220,7 +215,7 @@ class Publisher:
             tiers = (await self._views.lines_by_priority(VIEW, [service_id]))[service_id]
         else:
             # No lower priorities: a caller that cannot reach the primary must not write to that of another region.
-            tiers = (await self._views.lines_by_priority(PRIMARY_VIEW, [service_id]))[service_id][:1]
+            tiers = (await self._views.lines_by_priority(PRIMARY_VIEW, [service_id], ANY_SHARE))[service_id][:1]
         return [await joined(tier) for tier in tiers]
 
     def _service_ids(self) -> frozenset[str]:

@@ -117,6 +117,16 @@ class CatalogReads:
         """Pull-outs, groups, rules and the operation log, which the management API lists row by row. Read only."""
         return self._node.registry.traffic
 
+    def has_shares(self, service_id: str) -> bool:
+        """Whether a service has the canary rule, or an instance of weight 0.
+
+        A change of one instance may then decide whether others get traffic.
+        """
+        service = self._node.registry.whole_service(service_id)
+        if service is None:
+            return False
+        return service.weightless_count > 0 or (service.routes is not None and service.routes.canary is not None)
+
     def has_canary(self, service_id: str) -> bool:
         """Whether the canary rule applies to a service. A change of one instance may then change the share of all."""
         service = self._node.registry.whole_service(service_id)
@@ -128,19 +138,19 @@ class CatalogReads:
         is_stored = ScopedName(service_id, CANARY) in traffic.routing.rules
         return is_stored or traffic.retention.forgotten.has_canary_rule(service_id)
 
-    async def with_canary_reloads(self, changes: Sequence[Change]) -> Sequence[Change]:
-        """Adapt ``changes`` for a client whose lookups omit the instances to which the canary rule gives no traffic.
+    async def with_share_reloads(self, changes: Sequence[Change]) -> Sequence[Change]:
+        """Adapt ``changes`` for a client whose lookups omit the instances that get no traffic.
 
-        Under that rule, a change of one instance may hide or show others. So each change becomes a reload event, which
-        makes the client read the service again. Removals are kept, and followed by a reload.
+        If a service ``has_shares``, a change of one instance may hide or show others. So each change becomes a reload
+        event, which makes the client read the service again. Removals are kept, and followed by a reload.
         """
         result: list[Change] = []
-        has_canary: dict[str, bool] = {}
+        has_shares: dict[str, bool] = {}
         async for some in slices(changes):
             for change in some:
-                if change.service_id not in has_canary:
-                    has_canary[change.service_id] = self.has_canary(change.service_id)
-                is_affected = has_canary[change.service_id] and change.type != "reload"
+                if change.service_id not in has_shares:
+                    has_shares[change.service_id] = self.has_shares(change.service_id)
+                is_affected = has_shares[change.service_id] and change.type != "reload"
                 if not is_affected or change.type == "delete":
                     result.append(change)
                 if is_affected:

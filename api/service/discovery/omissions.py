@@ -47,8 +47,8 @@ class Requirement(Enum):
         return None
 
 
-def explain_omission(record: Record, instance: Instance, weight: int, *, dns_resolves_hosts: bool) -> str | None:
-    """Return which views omit an instance that is in traffic with this effective weight, and why. None if none does."""
+def explain_omission(record: Record, instance: Instance, *, dns_resolves_hosts: bool) -> str | None:
+    """Return which views omit an instance that is in traffic, and why. None if none does."""
     if not Requirement.HOST_AND_PORT.is_met_by(record, instance):
         views = ["DNS", "Envoy", "Prometheus", "Traefik"]
         if not Requirement.CONSUL_ADDRESS.is_met_by(record, instance):
@@ -66,6 +66,4 @@ def explain_omission(record: Record, instance: Instance, weight: int, *, dns_res
             " through CoreDNS, dnsmasq, HAProxy or nginx cannot use it at all. Set dns_resolve_hosts to serve its"
             " addresses."
         )
-    if not weight:
-        return "Envoy and xDS omit it, because its metadata has a weight of 0."
     return None

@@ -5,14 +5,16 @@ All protocols, reports and explanations read this table, so that they agree.
 The state machine has already decided whatever has to change at the same revision on all nodes: pull-outs (drains), the
 verdicts of checks and Consul nodes, protection (Eureka's self-preservation), and the regions of a failover. The table
 combines those with an instance's own status into one ``State``, and applies the route rule to the instances that get
-traffic. The Python client applies the rule with the same code, ``artemis.traffic.weights``.
+traffic. The Python client applies the rule with the same code, ``artemis.traffic.weights``. Without a rule, the table
+still decides whether the instances of weight 0 get traffic: only if no other instance serves.
 
 Rows are computed on demand, because views cache what they have encoded and rarely need the table at all.
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
+from functools import partial
 from itertools import filterfalse
 from sys import getsizeof
 from typing import NamedTuple
@@ -27,18 +29,32 @@ from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES, BoundedCache
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.discovery.omissions import Requirement
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
+from artemis.catalog.roles import is_primary_tag
 from artemis.catalog.services import ServiceView
 from artemis.model import Instance, Record, canonical, is_serving
-from artemis.traffic.weights import CANARY, WEIGHT_MAX, Pools, Rule, TrafficSplit, integer_weights, own_weight
+from artemis.traffic.weights import (
+    CANARY,
+    NO_RULE,
+    WEIGHT_MAX,
+    Pools,
+    Rule,
+    TrafficSplit,
+    applied_rule,
+    integer_weights,
+    own_weight,
+)
 
-NO_RULE = "none"
-"""The rule name with which a caller asks for the instances' own weights."""
+# Requests cannot name the next two, because the names in requests are converted to lower case.
+ANY_SHARE = "ANY SHARE"
+"""In place of a rule name: every serving instance gets traffic, even at the weight 0. See ``rule_for``."""
+OWN_WEIGHTS = "OWN WEIGHTS"
+"""In place of a rule name: no rule applies but, unlike with ``NO_RULE``, instances of weight 0 are excluded."""
 SHARES_BYTES_MAX = 16 * 1024 * 1024
 """Caches the shares of about 200,000 instances."""
 
 
 class Share(NamedTuple):
-    """What a route rule gives one instance."""
+    """The part of a service's traffic that one instance gets."""
 
     weight: int
     """An integer up to ``WEIGHT_MAX``, proportional to ``fraction``. It is 0 only if ``fraction`` is 0."""
@@ -62,7 +78,7 @@ class Endpoint(msgspec.Struct, frozen=True, gc=False):
     scheme: Scheme
     state: State
     share: Share | None
-    """None if no route rule applies, or if the instance is not serving."""
+    """None if the instance's own weight applies, or if it is not serving."""
 
     @property
     def gets_traffic(self) -> bool:
@@ -99,12 +115,18 @@ class RoutingTable:
     ``RoutingTable(view)`` applies no route rule, which suffices for states. ``Router.table`` applies one.
     """
 
-    __slots__ = ("service", "shares")
+    __slots__ = ("has_rule", "service", "shares")
 
-    def __init__(self, service: ServiceView, shares: Mapping[int, Share] | None = None) -> None:
+    def __init__(
+        self, service: ServiceView, shares: Mapping[int, Share] | None = None, *, has_rule: bool = False
+    ) -> None:
         self.service = service
+        self.has_rule = has_rule
         self.shares = shares or {}
-        """The share of each serving instance that the view can represent, by lease id. Empty without a route rule."""
+        """The share of each serving instance that the view can represent, by lease id.
+
+        Without a route rule, it has only the instances of weight 0. The others keep their own weights.
+        """
 
     def state(self, record: Record, instance: Instance) -> State:
         """The state of a record of this service. ``instance`` is ``record.instance``, which callers have decoded."""
@@ -120,16 +142,16 @@ class RoutingTable:
         return State.WARNING if warns(record) else State.UP
 
     def share(self, record: Record) -> Share | None:
-        """The instance's share under the route rule. None if no rule applies, or if the instance is not serving."""
+        """The instance's share. None if its own weight applies, or if it is not serving."""
         return self.shares.get(record.lease_id)
 
     def excludes(self, record: Record) -> bool:
-        """Whether the route rule gives a serving instance a share of 0. Formats without weights omit such instances."""
+        """Whether a serving instance has a share of 0. Formats without weights omit such instances."""
         share = self.shares.get(record.lease_id)
         return share is not None and not share.weight
 
     def without_excluded(self, records: Iterable[Record]) -> Iterable[Record]:
-        """Omit the instances to which the route rule gives no traffic, for clients that ignore rules."""
+        """Omit the serving instances that get no traffic, for clients that ignore weights."""
         return filterfalse(self.excludes, records) if self.shares else records
 
     def endpoint(self, record: Record) -> Endpoint | None:
@@ -157,13 +179,19 @@ class Router:
     async def table(
         self, service: ServiceView, rule_name: str = CANARY, requirement: Requirement = Requirement.NOTHING
     ) -> RoutingTable:
-        """The table of a service under the rule with this canonical name, if it has one.
+        """The table of a service for a caller that asks for the rule with this canonical name.
 
         The shares hold among the instances that meet ``requirement``. This yields to the event loop only if a rule
-        applies, and then freezes the view.
+        applies or an instance has the weight 0, and then freezes the view.
         """
-        rule = rule_of(service, rule_name)
-        return RoutingTable(service) if rule is None else await self.table_under(service, rule, requirement)
+        if (rule := rule_of(service, rule_name)) is not None:
+            return await self.table_under(service, rule, requirement)
+        if not service.weightless_count or rule_name == NO_RULE:
+            return RoutingTable(service)
+        service = service.frozen()
+        any_share = rule_name == ANY_SHARE
+        compute = partial(_shares_of_weightless, RoutingTable(service), any_share=any_share)
+        return RoutingTable(service, await self._cached(service, (any_share,), None, compute))
 
     async def table_under(
         self, service: ServiceView, rule: Rule, requirement: Requirement, standby_for: str | None = None
@@ -174,25 +202,66 @@ class Router:
         The shares are then computed as if that local service had failed over to this import alone.
         """
         service = service.frozen()
-        key = service.service_id, rule.name, requirement, standby_for
-        # Holding an instance changes no share, so it is harmless that the revision misses it. But the revision also
-        # misses changes of a rule that belongs to ``standby_for``, so such a rule is part of the cache version.
-        version = service.revision, self._filters and self._filters.generation, standby_for and rule
+        compute = partial(_shares_of, rule, RoutingTable(service), requirement=requirement, standby_for=standby_for)
+        # The revision misses changes of a rule that belongs to ``standby_for``.
+        shares = await self._cached(service, (rule.name, requirement, standby_for), standby_for and rule, compute)
+        return RoutingTable(service, shares, has_rule=True)
+
+    async def _cached(
+        self,
+        service: ServiceView,
+        variant: tuple[Hashable, ...],
+        other_input: Hashable,
+        compute: Callable[[Sequence[Record]], Awaitable[Mapping[int, Share]]],
+    ) -> Mapping[int, Share]:
+        """The shares of the listed records of a frozen view. They are computed again if ``other_input`` changes too."""
+        key = service.service_id, *variant
+        # Holding an instance changes no share, so it is harmless that the revision misses it.
+        version = service.revision, self._filters and self._filters.generation, other_input
         entry = self._shares.get(key)
         if entry is None or entry[0] != version:
             records = service.records
             if self._filters is not None:
                 records = await self._filters.apply(service.service_id, records)
-            entry = version, await _shares_of(rule, RoutingTable(service), records, requirement, standby_for)
+            entry = version, await compute(records)
             self._shares.put(key, entry)
-        return RoutingTable(service, entry[1])
+        return entry[1]
+
+
+def rule_for(tags: Iterable[str], rule_name: str) -> str:
+    """The rule for a query that selects instances by ``tags``.
+
+    A query for the primary ignores shares and weights, because no other instance can take its requests.
+    """
+    return ANY_SHARE if any(map(is_primary_tag, tags)) else rule_name
 
 
 def rule_of(service: ServiceView, name: str = CANARY) -> Rule | None:
-    """The active route rule of a service with this canonical name."""
-    if service.routes is None or name == NO_RULE:
+    """The active route rule that applies to a caller who asks for the one with this canonical name."""
+    if service.routes is None or name in (NO_RULE, ANY_SHARE, OWN_WEIGHTS):
         return None
-    return next((rule.weighted for rule in service.routes.rules if canonical(rule.name) == name), None)
+    rules = {canonical(rule.name): rule for rule in service.routes.rules}
+    applied = applied_rule(name, rules)
+    return None if applied is None else rules[applied].weighted
+
+
+async def _shares_of_weightless(table: RoutingTable, records: Sequence[Record], *, any_share: bool) -> dict[int, Share]:
+    """The shares of the serving instances of weight 0, in a service without a rule."""
+    split = TrafficSplit(None)
+    lease_ids: list[int] = []
+    async for some in slices(records, MEDIUM_BATCH_SIZE):
+        for record in some:
+            instance = record.instance
+            if table.state(record, instance).is_serving:
+                weight = own_weight(instance)
+                if not weight:
+                    lease_ids.append(record.lease_id)
+                if not weight or not any_share:  # with ``any_share``, the others do not compete with them
+                    split.add_to((), weight, 1)
+    if not lease_ids:
+        return {}
+    fraction = split.share((), 0)
+    return dict.fromkeys(lease_ids, Share(1 if fraction else 0, fraction))
 
 
 async def _shares_of(

@@ -281,9 +281,7 @@ class Diagnosis:
         instance = record.instance
         if not table.state(record, instance).is_serving or table.excludes(record):
             return
-        share = table.share(record)
-        weight = own_weight(instance) if share is None else share.weight
-        if text := explain_omission(record, instance, weight, dns_resolves_hosts=self._dns_resolves_hosts):
+        if text := explain_omission(record, instance, dns_resolves_hosts=self._dns_resolves_hosts):
             yield Finding("omitted", text, record.key)
 
     def _registration_state(
@@ -505,7 +503,7 @@ def _traffic_obstacles(record: Record, table: RoutingTable) -> Iterator[tuple[Fi
     if table.excludes(record):
         text = f"The rule {CANARY} gives it a share of 0, so callers do not choose it. See `artemis traffic`."
         if not own_weight(instance):
-            text = "Its metadata has a weight of 0, so it gets no part of its group's share."
+            text = "Its metadata has a weight of 0, so it gets no requests while another instance can take them."
         yield "no-share", text
 
 

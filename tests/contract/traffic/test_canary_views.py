@@ -5,6 +5,8 @@ from collections import Counter
 
 import httpx
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from artemis.api.common.foreign.consul import Service
 from artemis.api.config.sources import load
@@ -13,6 +15,7 @@ from artemis.api.protocols.consul.canary import with_share
 from artemis.api.protocols.eureka import routes as eureka_routes
 from artemis.api.service.discovery.routing import Share
 from artemis.client import ArtemisClient
+from tests.support.examples import examples
 from tests.support.http import Api
 from tests.support.linked_node import SETTINGS, LinkedNode, at, put
 from tests.support.name_server import name_server
@@ -62,10 +65,10 @@ def traefik_tags(linked, query=""):
     }
 
 
-def ask(linked, rdtype):
+def ask(linked, rdtype, name="orders"):
     async def query():
         async with name_server(linked.node) as server:
-            return list((await server.ask("orders.service.artemis.", rdtype)).answer[0])
+            return list((await server.ask(f"{name}.service.artemis.", rdtype)).answer[0])
 
     return asyncio.run(query())
 
@@ -205,8 +208,8 @@ def test_a_request_chooses_another_rule_or_none(view):
     )
     assert view(linked) == {STABLE_1: 1, STABLE_2: 1}
     assert view(linked, "rule=COLORS") == {STABLE_1: 1, STABLE_2: 1, NEXT: 3}
-    assert view(linked, "rule=none") == view(linked, "rule=unknown") == {STABLE_1: 1, STABLE_2: 1, NEXT: 1}
-    assert view(linked) == {STABLE_1: 1, STABLE_2: 1}
+    assert view(linked, "rule=none") == {STABLE_1: 1, STABLE_2: 1, NEXT: 1}
+    assert view(linked) == view(linked, "rule=unknown") == {STABLE_1: 1, STABLE_2: 1}
 
 
 @pytest.mark.parametrize("view", [snake_service, snake_region, snake_lookup, snake_list])
@@ -215,8 +218,8 @@ def test_a_snake_case_lookup_hides_a_share_of_0_only_on_request(view):
     assert view(linked) == everything
     for percent, expected in ((0, {STABLE_1, STABLE_2}), (10, everything), (100, {NEXT})):
         set_canary(linked, percent)
-        assert view(linked) == view(linked, "rule=Canary") == expected
-        assert view(linked, "") == view(linked, "rule=none") == view(linked, "rule=colors") == everything
+        assert view(linked) == view(linked, "rule=Canary") == view(linked, "rule=colors") == expected
+        assert view(linked, "") == view(linked, "rule=none") == everything
 
 
 def test_an_empty_rule_name_is_refused():
@@ -249,7 +252,7 @@ def test_the_python_client_sees_a_canary_without_a_share():
         return {each.ip for each in service.instances}
 
     with ArtemisClient(["http://node.test"], transport=httpx.MockTransport(send)) as client:
-        found = [client.lookup("orders"), *client.services().services]
+        found = [client.lookup("orders", rule=None), *client.services().services]
         for names in (["orders"], None):
             found += next(iter(client.watch(names))).services
         assert list(map(ips, found)) == [{STABLE_1, STABLE_2, NEXT}] * 4
@@ -347,3 +350,100 @@ def test_a_first_rule_for_a_service_without_own_instances_names_the_cause():
     body = {"service_id": "orders", "rule": "canary", "by": "ann", "reason": "test"}
     response = linked.api.post("/api/rules/set", {**body, "canary": {"group_id": "next", "percent": 10}})
     assert "only instances of other regions" in response.text
+
+
+def picked_by_the_node(linked, query=""):
+    body = {"discovery_config": {"service_id": "orders", "region_id": "lab"}, "strategy": "round-robin"}
+    return {linked.api.post(f"/api/discovery/lookup?{query}", body).json()["instance"]["ip"] for _ in range(4)}
+
+
+def weighted(number, weight, group="stable", **metadata):
+    return at("lab", "orders", number, group_id=group, metadata={"weight": weight, **metadata})
+
+
+def receivers(running, stable_only):
+    """The addresses that get requests: the first of these tiers that has a serving instance."""
+    serving = [each for each in running if each.status == "up"]
+    tier = [each for each in serving if int(each.metadata["weight"])] or serving
+    if stable_only:
+        tier = [each for each in tier if each.group_id == "stable"] or tier
+    return {each.ip for each in tier}
+
+
+REGISTRATIONS = st.tuples(
+    st.integers(1, 3), st.sampled_from(["0", "00", "1", "05"]), st.sampled_from(["stable", "next"])
+)
+
+
+def test_a_weight_of_0_is_the_last_resort_in_every_view():
+    assert_receivers([((1, "0", "stable"), "up"), ((2, "1", "next"), "up"), ((2, "1", "next"), "gone")], has_rule=False)
+
+
+@pytest.mark.slow
+@settings(max_examples=examples(30), deadline=None)
+@given(st.lists(st.tuples(REGISTRATIONS, st.sampled_from(["up", "up", "down", "gone"])), max_size=6), st.booleans())
+def test_no_view_serves_a_weight_or_share_of_0_while_another_instance_can(steps, has_rule):
+    assert_receivers(steps, has_rule)
+
+
+def assert_receivers(steps, has_rule):
+    """Register or remove instances, and compare all views with ``receivers`` after each step."""
+    linked, running, eureka_cache = LinkedNode(), {}, {}
+    if has_rule:
+        groups = [{"group_id": name, "zone_id": "z1", "weight": size} for name, size in (("stable", 1), ("next", 0))]
+        linked.add(weighted(1, "1"))
+        operate(linked, "set", rule="canary", groups=groups)
+        linked.remove(weighted(1, "1"))
+    for (number, weight, group), status in steps:
+        linked.wait(200_000)  # so that the delta has only the next change
+        if status == "gone":
+            linked.remove(weighted(number, weight))
+            running.pop(number, None)
+        else:
+            running[number] = weighted(number, weight, group).replace(status=status)
+            linked.add(running[number])
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(eureka_routes, "DELTA_CACHE_S", 0)
+            delta = linked.api.get("/eureka/apps/delta", accept="application/json").json()["applications"]
+        for each in (each for app in delta["application"] for each in app["instance"]):
+            eureka_cache[each["ipAddr"]] = each["status"] == "UP" and each["actionType"] != "DELETED"
+        expected = receivers(running.values(), has_rule)
+        assert {ip for ip, is_up in eureka_cache.items() if is_up} == eureka(linked) == expected
+        if not expected:
+            continue
+        down = {each.ip for each in running.values() if each.status == "down"}
+        for view in (traefik, envoy, consul, haproxy, a_records):
+            assert set(view(linked)) == expected, view
+        for view in (java, java_list, snake_service, snake_region, snake_lookup, snake_list):
+            assert view(linked) - down == expected, view
+        assert picked_by_the_node(linked) <= expected
+        assert picked_by_the_node(linked, "rule=none") == receivers(running.values(), stable_only=False)
+        everything = {each.ip for each in running.values()}
+        assert java(linked, "rule=none") == snake_service(linked, "") | down == everything
+        assert len(linked.api.get("/api/discovery/prometheus").json()) == len(everything - down)
+
+
+def test_a_weight_of_0_changes_nothing_for_the_other_instances():
+    linked = LinkedNode()
+    linked.add(weighted(1, "10"), weighted(2, "20"))
+    before = consul_services(linked, ""), traefik(linked), haproxy(linked), picked_by_the_node(linked)
+    linked.add(weighted(3, "0"))
+    assert (consul_services(linked, ""), traefik(linked), haproxy(linked), picked_by_the_node(linked)) == before
+
+
+@pytest.mark.parametrize("weight", ["1", "0"])
+def test_a_query_for_the_primary_ignores_shares(weight):
+    linked = orders()
+    linked.add(weighted(3, weight, "next", tags="Primary,blue"))
+    set_canary(linked, 0)
+    assert {each.address for each in ask(linked, "A", "primary.orders")} == {NEXT}
+    assert [each.weight > 0 for each in ask(linked, "SRV", "primary.orders")] == [True]
+    for view in (consul, traefik):
+        assert view(linked, "tag=primary") == {NEXT: 1}
+    for view in (java, snake_service, snake_list, picked_by_the_node):
+        assert view(linked, "tag=PRIMARY&rule=canary") == {NEXT}
+    # Other queries still leave it out, and share no cached response with those.
+    assert consul(linked, "tag=blue") == {}
+    assert java(linked, "tag=blue") == set()
+    assert a_records(linked) == set(consul(linked)) == java(linked) == {STABLE_1, STABLE_2}

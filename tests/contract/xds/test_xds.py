@@ -239,6 +239,21 @@ async def test_a_primary_needs_no_weight(site):
     assert await site.stream().follow("primary.orders") == [{"10.0.0.2:80": 1}]
 
 
+async def test_a_primary_needs_no_share(site):
+    await site.register(instance(1, group_id="v2"), instance(2, group_id="v1", metadata={"tags": "primary"}))
+    await site.post("rules/promote", service_id="orders", rule="canary", group_id="v2", by="ann", reason="test")
+    assert await site.stream().follow("primary.orders") == [{"10.0.0.2:80": 1}]
+    assert await site.stream().follow("orders") == [{"10.0.0.1:80": 1}]
+
+
+async def test_a_weight_of_0_is_the_last_resort(site):
+    await site.register(instance(1, weight=0))
+    stream = site.stream()
+    assert await stream.follow("orders") == [{"10.0.0.1:80": 1}]
+    await site.register(instance(2))
+    assert await stream.weights() == [{"10.0.0.2:80": 1}]
+
+
 async def test_an_ipv4_mapped_address_is_sent_as_ipv4(site):
     await site.register(instance(1), instance(2, ip="::FFFF:10.0.0.1", url="grpc://10.0.0.1"))
     assert await site.stream().follow("orders") == [{"10.0.0.1:80": 2}]

@@ -27,13 +27,13 @@ from artemis.api.protocols.dialects import DataMap, Dialect
 from artemis.api.protocols.dialects.bodies import read_lookup, read_query, read_service, read_single_lookup
 from artemis.api.protocols.dialects.parsing import DialectRequest, parse_scope, select_dialect
 from artemis.api.service.discovery.consistency import ReadOptions, ReadResult
-from artemis.api.service.discovery.routing import NO_RULE
+from artemis.api.service.discovery.routing import rule_for
 from artemis.api.service.slicing import BATCH_BYTES, LIGHT_BATCH_SIZE, Slicer, slices
 from artemis.api.service.work import HOLD_STEP_BYTES, hold
 from artemis.catalog.services import ServiceView
 from artemis.changes import Change, Compacted, wire_instance
 from artemis.model import canonical
-from artemis.traffic.weights import CANARY
+from artemis.traffic.weights import CANARY, NO_RULE
 
 NO_CONFIGS = "Request is null or request.discoveryConfigs is empty."
 NO_CONFIG = "Request is null or request.discoveryConfig is null."
@@ -82,7 +82,7 @@ class DiscoveryRoutes:
         encoder = dialect.revised_service if options.instance_revisions else dialect.service
         if len(names) == 1 and found and wanted is None:  # fast path; the general path below costs 10% more
             service = found[names[0]]
-            if service.routed:
+            if service.may_exclude:
                 encoder = encoder.with_rule(_rule(request))
             version = self._services.version(service) if request.summary.accepts_gzip else None
             fragment = await self._services.one(encoder, service)
@@ -164,7 +164,7 @@ class DiscoveryRoutes:
         service, identity = found.get(service_id), None
         if service is not None:
             encoder = dialect.revised_service if options.instance_revisions else dialect.service
-            if service.routed:
+            if service.may_exclude:
                 encoder = encoder.with_rule(_rule(request))
             if wanted is None:
                 identity = ("service", encoder, service.service_id), self._services.version(service)
@@ -211,8 +211,8 @@ class DiscoveryRoutes:
         if isinstance(changes, Compacted):
             headers = [(b"x-artemis-compacted", b"%d" % changes.oldest)]
             raise Refusal("data-not-found", NO_DELTA, consistency=read.level, headers=headers)
-        if _rule(request) != NO_RULE:
-            changes = await self._deps.layer.catalog.with_canary_reloads(changes)
+        if _named_rule(request) != NO_RULE:
+            changes = await self._deps.layer.catalog.with_share_reloads(changes)
         delta = await self._by_service(request.dialect, changes)
         return read_response(read, request.dialect.encode_delta(delta, read.revision))
 
@@ -244,7 +244,13 @@ async def services_response(
 
 
 def _rule(request: DialectRequest) -> str:
-    """Return the name of the route rule to apply. Instances to which it gives no traffic are omitted from the response.
+    """Return the name of the route rule to apply. Instances that get no traffic under it are omitted."""
+    rule = _named_rule(request)
+    return rule_for(read_tags(request.query), rule) if request.query else rule
+
+
+def _named_rule(request: DialectRequest) -> str:
+    """Parse ``rule``.
 
     The default for Java clients is the canary rule, because they cannot split traffic by weight. Other clients get no
     rule by default, because they may update their caches from watches, which show all instances.

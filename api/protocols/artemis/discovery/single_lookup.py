@@ -23,9 +23,10 @@ from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.protocols.dialects.snake import CAMEL_NAMES, Snake
 from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES, BoundedCache
 from artemis.api.service.discovery.consistency import ReadOptions
-from artemis.api.service.discovery.routing import RoutingTable
+from artemis.api.service.discovery.routing import OWN_WEIGHTS, RoutingTable, rule_for
 from artemis.api.service.slicing import slices
 from artemis.model import Record, canonical
+from artemis.traffic.weights import NO_RULE
 
 ROUND_ROBIN = "round-robin"
 SERVING_BYTES_MAX = 32 * 1024 * 1024
@@ -58,7 +59,8 @@ _SNAKE, _CAMEL = _SingleInstanceDialect(), _SingleInstanceDialect(CAMEL_NAMES)
 class SingleLookup:
     """Chooses an instance: ``round-robin``, or random for any other ``strategy``. All services share one counter.
 
-    If a route rule assigns traffic shares, the choice is always random, weighted by those shares.
+    If a route rule assigns traffic shares, the choice is always random, weighted by those shares. An instance
+    of weight 0 is chosen only if no other serves.
     """
 
     def __init__(self, deps: Dependencies) -> None:
@@ -74,23 +76,28 @@ class SingleLookup:
         """Respond with one serving instance."""
         dialect = request.dialect = _SNAKE if body.naming == "snake" else _CAMEL
         service_id = body.service_id or ""
-        wanted = self._deps.layer.discovery.instance_filter(tags=read_tags(request.query))
+        tags = read_tags(request.query)
+        wanted = self._deps.layer.discovery.instance_filter(tags=tags)
         read, found = await self._deps.layer.discovery.lookup(options, (service_id,), body.region_id, body.zone_id)
         self._deps.readers.record(request, "artemis", (service_id,))
         service = found.get(service_id)
         if service is None:
             raise Refusal("data-not-found", f"Service not found: {canonical(body.service_id)}", consistency=read.level)
-        table = await self._deps.layer.router.table(service, read_rule(request.query))
+        rule = rule_for(tags, read_rule(request.query))
+        # The node chooses for the caller, so it respects a weight of 0 even if the caller wants no rule.
+        table = await self._deps.layer.router.table(service, OWN_WEIGHTS if rule == NO_RULE else rule)
         serving = await self._serving_in(table)
         if wanted is not None:
             # Leave out those without a share: they might be all that match, and would then be chosen.
             serving = [
                 each async for some in slices(serving) for each in table.without_excluded(some) if wanted(each.instance)
             ]
+        elif table.shares and not table.has_rule:
+            serving = [each async for some in slices(serving) for each in table.without_excluded(some)]
         if not serving:
             text = f"No instances found for service: {canonical(body.service_id)}"
             raise Refusal("data-not-found", text, consistency=read.level)
-        if table.shares:
+        if table.has_rule:
             picked = await _draw(serving, table, 1.0 if wanted is None else await _total_share(serving, table))
         elif body.strategy == ROUND_ROBIN:
             picked = serving[self._picks.total() % len(serving)]

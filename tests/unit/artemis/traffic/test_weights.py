@@ -4,8 +4,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from artemis.catalog.services import is_weightless
 from artemis.model import Instance
 from artemis.traffic.weights import Rule, TrafficSplit, WeightedGroup, integer_weights, own_weight
+from tests.support.replica import record
 
 
 def effective_weights(rule, instances):
@@ -109,3 +111,11 @@ def test_integer_weights_are_bounded_and_proportional(shares, maximum, reduce):
         assert bool(weight) == bool(share)
         if share:
             assert weight / max(weights) == pytest.approx(share / max(shares), abs=1 / maximum + 1e-8)
+
+
+@given(
+    st.dictionaries(st.sampled_from(["weight", "0", "a"]), st.sampled_from(["weight", "0", "0" * 19, "01", "", None]))
+)
+def test_the_shortcut_finds_exactly_the_weights_of_0(metadata):
+    instance = Instance(service_id="weight", instance_id="0", metadata=metadata)
+    assert is_weightless(record(instance)) == (own_weight(instance) == 0)
