@@ -127,11 +127,6 @@ class CatalogReads:
             return False
         return service.weightless_count > 0 or (service.routes is not None and service.routes.canary is not None)
 
-    def has_canary(self, service_id: str) -> bool:
-        """Whether the canary rule applies to a service. A change of one instance may then change the share of all."""
-        service = self._node.registry.whole_service(service_id)
-        return service is not None and service.routes is not None and service.routes.canary is not None
-
     def had_canary(self, service_id: str) -> bool:
         """Whether a service (canonical id) has a canary rule, or had one recently."""
         traffic = self._node.registry.traffic

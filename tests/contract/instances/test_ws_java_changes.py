@@ -270,3 +270,15 @@ async def test_pongs_come_in_time_while_many_pushes_go_to_many_sessions() -> Non
         assert time.thread_time() - began < 1.0
         for talk in talks:
             assert [brief(await talk.hear())[2] for _ in ids] == ids
+
+
+@played
+async def test_a_service_with_a_weight_of_0_gets_reloads_instead_of_new_instances() -> None:
+    node = LoopbackCluster("n1")["n1"]
+    await registered(node, "plain")
+    async with serving(node) as site, site.open(CHANGES) as talk:
+        await talk.subscribe("svc1")
+        await node.propose(register(instance("svc1", "spare", metadata={"weight": "0"})), timeout_ms=1_000)
+        assert brief(await talk.hear())[0] == "reload"
+        await unregistered(node, "plain")
+        assert [brief(await talk.hear())[0] for _ in range(2)] == ["delete", "reload"]

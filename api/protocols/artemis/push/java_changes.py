@@ -48,10 +48,10 @@ class ChangeMessages:
     def is_pushed(self, change: Change) -> bool:
         """Whether to push ``change`` itself.
 
-        A new or changed instance is not pushed if its service has a canary rule, because the rule may give the instance
-        no traffic. The client gets a reload instead (``outdated_routes``).
+        A new or changed instance is not pushed if its service has a canary rule or a weight of 0, because the instance
+        may get no traffic. The client gets a reload instead (``outdated_routes``).
         """
-        return change.type in ("delete", "reload") or not self._deps.layer.catalog.has_canary(change.service_id)
+        return change.type in ("delete", "reload") or not self._deps.layer.catalog.has_shares(change.service_id)
 
     def reload(self, service_id: str, cause: ReloadCause) -> bytes:
         """The reload message for a canonical service id."""
@@ -62,8 +62,9 @@ class ChangeMessages:
         """The services that need a reload, because ``changes`` of instances affect the routes that lookups show.
 
         There are two cases. The weights of a rule by name depend on the zones of the instances, so any change may
-        alter them. The groups of ``canary-route-rule`` contain copies of their instances, and the client applies
-        ``delete`` only to the service's instance list, so it would keep routing to the copy.
+        alter them, or decide whether instances of weight 0 are listed. The groups of ``canary-route-rule`` contain
+        copies of their instances, and the client applies ``delete`` only to the service's instance list, so it would
+        keep routing to the copy.
 
         Only the current routes are checked. If they differ from those at the time of ``changes``, the route change has
         caused a reload anyway.
@@ -74,11 +75,12 @@ class ChangeMessages:
                 changed.setdefault(change.service_id, []).append(change)
         for service_id, own in changed.items():
             view = self._deps.layer.catalog.service(service_id)
-            if view is None or view.routes is None:
+            if view is None or not view.may_exclude:
                 continue
-            is_member = view.routes.member_test()
+            is_member = None if view.routes is None else view.routes.member_test()
             deleted = (change.instance for change in own if change.type == "delete")
-            if view.routes.has_rule_by_name or (is_member is not None and any(map(is_member, deleted))):
+            has_zone_weights = view.routes is not None and view.routes.has_rule_by_name
+            if has_zone_weights or view.weightless_count or (is_member is not None and any(map(is_member, deleted))):
                 yield service_id
 
     def _encode(self, change: Change) -> bytes:
