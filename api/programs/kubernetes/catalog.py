@@ -20,7 +20,7 @@ from artemis.api.programs.kubernetes.status import Problem, Status
 from artemis.api.programs.mirror.registry import Registry, instance_of
 from artemis.client import ArtemisError, Instance, WatchChanges, WatchEvent, WatchInterrupted, WatchState
 from artemis.model import InstanceKey, canonical, is_serving
-from artemis.traffic.weights import CANARY
+from artemis.traffic.weights import CANARY, own_weight
 
 RETRY_S = 2.0
 REBUILT_PAUSE_S = 60.0
@@ -141,7 +141,11 @@ class Catalog:
             instances.pop(key, None)
             self._check_hidden.add(key.service_id)
         else:
-            instances[key] = instance.replace(metadata=None)  # unused, and most of the memory
+            # The metadata is most of the memory, and only a weight of 0 matters here.
+            is_weightless = not own_weight(instance)
+            instances[key] = instance.replace(metadata={"weight": "0"} if is_weightless else None)
+            if is_weightless:
+                self._on_rules(key.service_id)
         if self._hidden.get(key.service_id):
             self._check_hidden.add(key.service_id)
         self._changed.add(key.service_id)
@@ -198,7 +202,8 @@ class Catalog:
             except (ArtemisError, asyncio.CancelledError):
                 self._check_shares.add(service_id)
                 raise
-            if CANARY in service.routes:
+            has_weightless = not all(map(own_weight, self._listed.get(service_id, {}).values()))
+            if CANARY in service.routes or has_weightless:
                 self._with_share[service_id] = {(each.instance_id, each.url) for each in service.instances}
             else:
                 self._with_share.pop(service_id, None)

@@ -100,7 +100,7 @@ class Copies:
         else:
             service = _describe(instance)
             address, warns = service.address, False
-        if instance.status != "up" or own_weight(instance) == 0:
+        if instance.status != "up":
             status = "critical"
         elif warns:
             status = "warning"

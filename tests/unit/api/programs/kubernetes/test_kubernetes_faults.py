@@ -363,3 +363,13 @@ async def test_a_canary_without_a_share_is_not_ready():
         await world.register("db", B, group_id="canary")
         await until_async(lambda: world.endpoints("db"), equals={(A, 8080): True, (B, 8080): False})
         assert len(world.kubernetes.log) == since + 1  # it was never ready
+
+
+async def test_a_weight_of_0_is_ready_only_while_no_other_instance_is():
+    async with new_world() as world:
+        other = await world.register("db", A)
+        await world.start_ready("db")
+        await world.register("db", B, metadata={"weight": "0"})
+        await until_async(lambda: world.endpoints("db"), equals={(A, 8080): True, (B, 8080): False})
+        await other.unregister()
+        await until_async(lambda: world.endpoints("db"), equals={(B, 8080): True})
