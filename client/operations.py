@@ -22,6 +22,7 @@ from artemis.client.results import Consistency, Reply, Service, Services, WatchE
 from artemis.client.traffic import Effect, History, Reason, Target
 from artemis.errors import ArtemisError, InvalidInput
 from artemis.model import Instance, Member
+from artemis.traffic.weights import CANARY
 
 
 class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, KeysT, SessionT]):
@@ -108,7 +109,7 @@ class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, K
         max_stale_ms: int | None = None,
         *,
         versions: bool = False,
-        rule: str | None = None,
+        rule: str | None = CANARY,
     ) -> Service:
         """Look up the instances of a service. A service without registrations has none.
 
@@ -118,8 +119,9 @@ class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, K
         - ``session``: everything that this client has read or written.
         - ``stale``: the node's own state, at most ``max_stale_ms`` milliseconds old if that is given.
 
-        ``versions=True`` fills in ``Service.versions``. With ``rule``, the node leaves out the instances to which that
-        route rule gives no traffic share. Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
+        Serving instances with a traffic share of 0, by the route rule ``rule`` or by their own weight, are left out.
+        ``rule=None`` lists them too, as a ``watch`` that continues from the result needs. ``versions=True`` fills in
+        ``Service.versions``. Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
         """
         parts = self._for_call()
         call = parts.service_calls.lookup(service_id, consistency, max_stale_ms, versions=versions, rule=rule)
@@ -152,11 +154,14 @@ class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, K
         cursor = WatchCursor(parts.service_calls, services, since, wait_s, reloads=reloads)
         return watch_events(parts.connection, cursor)
 
-    async def follow(self, service_id: str, *, any_status: bool = False) -> ServiceView:
+    async def follow(self, service_id: str, *, any_status: bool = False, rule: str | None = CANARY) -> ServiceView:
         """Cache the instances of a service and keep them up to date until the client is closed.
 
         Followed services share their watch. Returns when a node has responded or, during an outage, within
         ``policy.budget_s`` with what is cached. ``any_status`` includes instances whose status is not ``up``.
+
+        The view's ``instances`` leave out those with a traffic share of 0, by the route rule ``rule`` or by their own
+        weight. ``rule=None`` lists them too. That does not affect ``pick``, which has its own ``rule``.
 
         Unlike ``lookup``, a view does not show which instances are held. The watch leaves a silent node after 10 s plus
         ``policy.read_timeout_s``. If its URL gets too long for a node or proxy, it is divided among up to 64
@@ -164,7 +169,7 @@ class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, K
 
         Raises ``InvalidInput``.
         """
-        return await self._for_handle().followed.follow(service_id, any_status=any_status)
+        return await self._for_handle().followed.follow(service_id, any_status=any_status, rule=rule)
 
     async def campaign(
         self,

@@ -34,6 +34,7 @@ from artemis.client.runtime.blocking import iterate_sync, run_sync
 from artemis.client.runtime.threads import ThreadRuntime
 from artemis.client.traffic import Effect, History, Reason, Target
 from artemis.model import Instance, Member
+from artemis.traffic.weights import CANARY
 
 _Operations = ClientOperations[httpx.BaseTransport, Registration, Lock, Campaign, Keys, Session]
 _clients: weakref.WeakSet[ArtemisClient] = weakref.WeakSet()
@@ -198,7 +199,7 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
         max_stale_ms: int | None = None,
         *,
         versions: bool = False,
-        rule: str | None = None,
+        rule: str | None = CANARY,
     ) -> Service:
         """Look up the instances of a service. A service without registrations has none.
 
@@ -208,8 +209,9 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
         - ``session``: everything that this client has read or written.
         - ``stale``: the node's own state, at most ``max_stale_ms`` milliseconds old if that is given.
 
-        ``versions=True`` fills in ``Service.versions``. With ``rule``, the node leaves out the instances to which that
-        route rule gives no traffic share. Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
+        Serving instances with a traffic share of 0, by the route rule ``rule`` or by their own weight, are left out.
+        ``rule=None`` lists them too, as a ``watch`` that continues from the result needs. ``versions=True`` fills in
+        ``Service.versions``. Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
         """
         return run_sync(
             ClientOperations.lookup(
@@ -243,11 +245,14 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
             ClientOperations.watch(cast(_Operations, self), services, since=since, wait_s=wait_s, reloads=reloads)
         )
 
-    def follow(self, service_id: str, *, any_status: bool = False) -> ServiceView:
+    def follow(self, service_id: str, *, any_status: bool = False, rule: str | None = CANARY) -> ServiceView:
         """Cache the instances of a service and keep them up to date until the client is closed.
 
         Followed services share their watch. Returns when a node has responded or, during an outage, within
         ``policy.budget_s`` with what is cached. ``any_status`` includes instances whose status is not ``up``.
+
+        The view's ``instances`` leave out those with a traffic share of 0, by the route rule ``rule`` or by their own
+        weight. ``rule=None`` lists them too. That does not affect ``pick``, which has its own ``rule``.
 
         Unlike ``lookup``, a view does not show which instances are held. The watch leaves a silent node after 10 s plus
         ``policy.read_timeout_s``. If its URL gets too long for a node or proxy, it is divided among up to 64
@@ -255,7 +260,7 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
 
         Raises ``InvalidInput``.
         """
-        return run_sync(ClientOperations.follow(cast(_Operations, self), service_id, any_status=any_status))
+        return run_sync(ClientOperations.follow(cast(_Operations, self), service_id, any_status=any_status, rule=rule))
 
     def campaign(
         self,

@@ -85,6 +85,7 @@ class Balancer:
         self._addresses: frozenset[Address] | None = None
         self._all_addresses: frozenset[Address] | None = None
         self._instances: dict[bool, tuple[Instance, ...]] = {}
+        self._with_share: dict[bool, tuple[Instance, ...]] = {}
         self._primaries: dict[bool, Instance | None] = {}
 
     def instances(self, any_status: bool) -> tuple[Instance, ...]:
@@ -94,6 +95,12 @@ class Balancer:
                 [instance for instance in self.by_key.values() if any_status or is_serving(instance)]
             )
         return self._instances[any_status]
+
+    def with_share(self, any_status: bool) -> tuple[Instance, ...]:
+        """Return ``instances`` without the serving ones that get no calls."""
+        if any_status not in self._with_share:
+            self._with_share[any_status] = _without_excluded(self, self.routed(), any_status)
+        return self._with_share[any_status]
 
     def primary(self, any_status: bool) -> Instance | None:
         """Return the one of ``instances`` with the highest fencing token of a primary, if any has one."""
@@ -203,11 +210,11 @@ class Balancer:
         """
         rotation = self._rotations.get((any_status, zone))
         if rotation is None:
-            found = (
-                (instance, own_weight(instance))
-                for instance in self.by_key.values()
-                if (any_status or is_serving(instance)) and (not zone or self._zone_of(instance) == zone)
-            )
+            instances: Iterable[Instance] = self.instances(any_status)
+            if zone:
+                # Start from those that get calls at all. An instance of weight 0 may be alone in its zone.
+                instances = (each for each in self._rotation(any_status, "").items if self._zone_of(each) == zone)
+            found = ((instance, own_weight(instance)) for instance in instances)
             rotation = self._rotations.setdefault((any_status, zone), WeightedRoundRobin(found))
         return rotation
 
@@ -221,6 +228,7 @@ class RouteBalancer:
         self._everyone = everyone
         self._rotations: dict[bool, WeightedRoundRobin[Balancer]] = {}
         self._peers_by_share: dict[int, frozenset[Address]] = {}
+        self._with_share: dict[bool, tuple[Instance, ...]] = {}
 
     def pick(
         self,
@@ -249,6 +257,12 @@ class RouteBalancer:
     def routed(self) -> Iterable[Instance]:
         """Return the instances that get calls, once for each of their groups."""
         return [instance for group in self._rotation(False).items for instance in group.routed()]
+
+    def with_share(self, any_status: bool) -> tuple[Instance, ...]:
+        """Return the serving instances that get calls and, with ``any_status``, those that do not serve."""
+        if any_status not in self._with_share:
+            self._with_share[any_status] = _without_excluded(self._everyone, self.routed(), any_status)
+        return self._with_share[any_status]
 
     def peers_of(self, address: Address) -> frozenset[Address]:
         """Return the addresses in the group of ``address``, and in the groups whose share is at least as large.
@@ -279,6 +293,12 @@ class RouteBalancer:
         weights = integer_weights(shares.values(), GROUP_WEIGHT_MAX)
         groups = [(Balancer(members[pool], regions), weights[share]) for pool, share in shares.items()]
         return self._rotations.setdefault(any_status, WeightedRoundRobin(groups or [(self._everyone, 1)]))
+
+
+def _without_excluded(everyone: Balancer, routed: Iterable[Instance], any_status: bool) -> tuple[Instance, ...]:
+    """Return the instances of ``everyone`` in their order, except the serving ones that are not ``routed``."""
+    routed_ids = set(map(id, routed))  # cheaper than keys, and all balancers of a service share the instance objects
+    return tuple([each for each in everyone.instances(any_status) if id(each) in routed_ids or not is_serving(each)])
 
 
 def _first_then_others(first: Balancer, rotation: WeightedRoundRobin[Balancer]) -> Iterator[Balancer]:

@@ -29,7 +29,7 @@ class FollowedServices:
         self._disk_cache = disk_cache
         self._shards = Shards(connection, calls, self._save)
 
-    async def follow(self, service_id: str, *, any_status: bool) -> ServiceView:
+    async def follow(self, service_id: str, *, any_status: bool, rule: str | None = None) -> ServiceView:
         """Return a view once a node has responded, or has failed to. Raises ``InvalidInput`` or ``ClientClosed``.
 
         The service is never evicted, unless an adapter takes the view over with ``ServiceView.release``.
@@ -47,7 +47,7 @@ class FollowedServices:
             raise
         recheck, release = partial(self._recheck, cached), partial(self._release, cached)
         return ServiceView(
-            cached, self._shards.of, recheck, any_status=any_status, clock=runtime.clock, release=release
+            cached, self._shards.of, recheck, any_status=any_status, rule=rule, clock=runtime.clock, release=release
         )
 
     def _release(self, cached: CachedService) -> None:

@@ -35,6 +35,7 @@ from artemis.client.runtime.base import Event
 from artemis.errors import InvalidInput
 from artemis.model import Instance, InstanceKey, canonical, key_of
 from artemis.regions.ids import suffix_of
+from artemis.traffic.weights import applied_rule
 
 logger = logging.getLogger("artemis.client")
 
@@ -118,6 +119,12 @@ class CachedService:
         if routes != self.routes:
             self.routes = routes
             self._build_rules()
+
+    def balancer_for(self, rule: str | None) -> Balancer | RouteBalancer:
+        """The balancer for a caller that asks for this route rule."""
+        rules = self.rules
+        name = applied_rule(canonical(rule), rules)
+        return self.balancer if name is None else rules[name]
 
     def _build_rules(self) -> None:
         self.rules = {name: RouteBalancer(name, groups, self.balancer) for name, groups in self.routes.items()}

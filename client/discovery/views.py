@@ -7,13 +7,13 @@ from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import Any
 
 from artemis.client.connection.follower import Follower
-from artemis.client.discovery.balancer import Strategy, check_strategy
+from artemis.client.discovery.balancer import Balancer, Strategy, check_strategy
 from artemis.client.discovery.outliers import Address, address_of
 from artemis.client.discovery.service_cache import CachedService
 from artemis.client.discovery.shards import Shard
 from artemis.client.errors import NoInstance
 from artemis.model import Instance, canonical, key_of
-from artemis.traffic.weights import CANARY
+from artemis.traffic.weights import CANARY, NO_RULE
 
 
 class ServiceView:
@@ -30,6 +30,7 @@ class ServiceView:
         recheck: Callable[[], Awaitable[None]],
         *,
         any_status: bool,
+        rule: str | None = CANARY,
         clock: Callable[[], float],
         release: Callable[[], None] | None = None,
     ) -> None:
@@ -41,6 +42,8 @@ class ServiceView:
         self.usage = service.usage
         """For the adapters, which record each call in it."""
         self._any_status = any_status
+        self._rule = rule
+        self._lists_all = not rule or canonical(rule) == NO_RULE
         self.failures = service.failures
         """The health of the service's addresses.
 
@@ -60,13 +63,18 @@ class ServiceView:
 
     @property
     def instances(self) -> tuple[Instance, ...]:
-        """Known instances whose status is ``up`` or missing; all of them if the view has ``any_status``."""
+        """The instances that get requests: their status is ``up`` or missing, and their traffic share is above 0.
+
+        ``follow`` has options that add the others.
+        """
         self._follower.before_read()
-        return self._service.balancer.instances(self._any_status)
+        if self._lists_all:
+            return self._service.balancer.instances(self._any_status)
+        return self._service.balancer_for(self._rule).with_share(self._any_status)
 
     @property
     def primary(self) -> Instance | None:
-        """The primary of the service, or None. Its metadata has the fencing token as ``primary_token``."""
+        """The primary of the service at any share, or None. Its metadata has the fencing token as ``primary_token``."""
         self._follower.before_read()
         return self._service.balancer.primary(self._any_status)
 
@@ -96,12 +104,12 @@ class ServiceView:
     ) -> Instance:
         """Choose an instance that has not failed recently; see ``report_failure``.
 
-        - ``prefer_zone``: choose from this zone if it has a serving instance that has not failed recently.
+        - ``prefer_zone``: choose from this zone if it has an instance with a share that has not failed recently.
         - ``strategy``: ``round-robin``, ``random``, ``least-requests`` or ``least-recently-failed``. The first three
           honour the metadata entry ``weight``, an integer from 0 to 10,000 that defaults to 1. ``least-requests``
           prefers instances at which the client's adapters have few calls in flight.
         - ``rule``: the route rule that chooses a group by weight before an instance is chosen in it; None for no rule.
-          If the service has no such rule, or its groups are empty, all instances are candidates.
+          If the service has no such rule, ``canary`` applies. If the groups are empty, all instances are candidates.
 
         Raises ``NoInstance``.
         """
@@ -119,8 +127,7 @@ class ServiceView:
         service = self._service
         if strategy == "round-robin" and not (prefer_zone or tried or service.rules or service.failures.has_ejected):
             return service.balancer.next_instance(self._any_status)  # fast path: runs for most HTTP calls
-        balancer = (service.rules.get(canonical(rule)) if rule else None) or service.balancer
-        return balancer.pick(
+        return service.balancer_for(rule).pick(
             strategy, prefer_zone, service.failures, self.clock(), any_status=self._any_status, tried=tried
         )
 
@@ -144,12 +151,12 @@ class ServiceView:
     def routed(self) -> Iterable[Instance]:
         """For ``artemis wait``: return the serving instances whose share of the calls is above 0."""
         self._follower.before_read()
-        return (self._service.rules.get(CANARY) or self._service.balancer).routed()
+        return self._service.balancer_for(CANARY).routed()
 
     def peers_of(self, address: Address, rule: str | None) -> Collection[Address]:
         """For the adapters: return the addresses among which ``address`` may be an outlier."""
-        routes = self._service.rules.get(canonical(rule)) if rule else None
-        return self._service.balancer.addresses() if routes is None else routes.peers_of(address)
+        balancer = self._service.balancer_for(rule)
+        return balancer.addresses() if isinstance(balancer, Balancer) else balancer.peers_of(address)
 
     def _explain_no_instance(self) -> str:
         service = self._service

@@ -256,7 +256,7 @@ def test_the_python_client_sees_a_canary_without_a_share():
         for names in (["orders"], None):
             found += next(iter(client.watch(names))).services
         assert list(map(ips, found)) == [{STABLE_1, STABLE_2, NEXT}] * 4
-        assert ips(client.lookup("orders", rule="canary")) == {STABLE_1, STABLE_2}
+        assert ips(client.lookup("orders")) == {STABLE_1, STABLE_2}
 
 
 @pytest.mark.slow

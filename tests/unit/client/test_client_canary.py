@@ -4,10 +4,14 @@ from collections import Counter
 
 import httpx
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from artemis.client import Instance, ServiceTransport
+from artemis.client.discovery.balancer import STRATEGIES
 from artemis.client.discovery.disk_cache import DiskCache
 from artemis.client.discovery.service_cache import CachedService
+from artemis.client.results import RoutedGroup
 from artemis.client.testing import registry
 from jepsen_lite.waiting import until
 
@@ -53,6 +57,8 @@ def backends(*dead):
     ("options", "expected"),
     [
         ({}, {"s1": 27, "s2": 27, "n1": 6}),
+        ({"rule": "missing"}, {"s1": 27, "s2": 27, "n1": 6}),
+        ({"rule": "None"}, {"s1": 20, "s2": 20, "n1": 20}),
         ({"rule": None}, {"s1": 20, "s2": 20, "n1": 20}),
         ({"rule": "Other"}, {"s1": 15, "s2": 15, "n1": 30}),
     ],
@@ -104,3 +110,45 @@ def test_the_disk_cache_keeps_the_rules(memory, client, tmp_path):
         other.follow("orders")
         set_share(client, 10)
         until(lambda: cached_rules() == {"canary": [10, 90]}, seconds=10)
+
+
+def ids(instances):
+    return {each.instance_id for each in instances}
+
+
+def test_lookups_and_views_omit_a_group_until_it_has_a_share(client):
+    client.register(member("n1", "next").replace(metadata={"tags": "primary", "primary_token": "1"}))
+    set_share(client, 0)
+    orders, colors, everyone = (client.follow("orders", **each) for each in ({}, {"rule": "colors"}, {"rule": None}))
+    assert ids(orders.instances) == ids(colors.instances) == ids(client.lookup("orders").instances) == {"s1", "s2"}
+    assert ids(everyone.instances) == ids(client.lookup("orders", rule=None).instances) == {"s1", "s2", "n1"}
+    assert picks(everyone).keys() == {"s1", "s2"}
+    assert orders.primary.instance_id == "n1"
+    set_share(client, 100)
+    until(lambda: ids(orders.instances) == {"n1"})
+
+
+@given(
+    st.lists(st.tuples(st.sampled_from(["stable", "next"]), st.sampled_from("ab"), st.integers(0, 2), st.booleans())),
+    st.booleans(),
+    st.sampled_from(STRATEGIES),
+)
+def test_no_preference_picks_a_weight_or_share_of_0_while_another_instance_can(rows, has_rule, strategy):
+    instances = [
+        member(f"i{number}", group, zone).replace(metadata={"weight": str(weight)}, status="up" if is_up else "down")
+        for number, (group, zone, weight, is_up) in enumerate(rows)
+    ]
+    service = CachedService("orders")
+    if has_rule:
+        service.set_routes({"canary": (RoutedGroup("orders/a/stable", 100), RoutedGroup("orders/a/next", 0))})
+    service.replace_instances({each.key: each for each in instances}, 1, 0.0)
+
+    serving = [each for each in instances if each.status == "up"]
+    expected = [each for each in serving if each.metadata["weight"] != "0"] or serving
+    if has_rule:
+        expected = [each for each in expected if each.group_id == "stable"] or expected
+    balancer = service.balancer_for("canary")
+    assert list(balancer.with_share(any_status=False)) == expected
+    assert ids(balancer.with_share(any_status=True)) == ids(expected) | (ids(instances) - ids(serving))
+    for zone in ("a", "b", None):
+        assert balancer.pick(strategy, zone, service.failures, 0.0, any_status=False) in (expected or [None])
