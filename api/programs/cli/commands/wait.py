@@ -50,7 +50,7 @@ def wait(service: str, count: int, group: str | None) -> None:
     deadline = time.monotonic() + wait_s
     with connect(budget_s=min(TIMEOUT_S, wait_s)) as client:
         warn_of_expiry(client, wait_s)
-        view = client.follow(service)
+        view = client.follow(service, rule=None)
         cause = "see artemis status"
         if view.revision is None:  # a view retries after any error, so check once for a rejected token or a TLS error
             with connect(budget_s=min(1.0, timeout_s())) as once:
