@@ -316,6 +316,27 @@ def test_exit_codes_are_those_of_real_processes(start: Start, tmp_path: Path) ->
 
 
 @pytest.mark.slow
+def test_a_command_gets_a_release_when_it_is_promoted(
+    artemis: Artemis, start: Start, service: str, tmp_path: Path
+) -> None:
+    seen = tmp_path / "seen"
+    assert artemis(f"register {service} a --port 80 --ip 10.0.0.7 --group v1").code == 0
+    assert artemis(f"canary promote {service} v1 --reason first").code == 0
+    assert artemis(f"register {service} b --port 80 --ip 10.0.0.8 --group v2").code == 0
+    start("watch", service, "--exec", f"cat >> {seen}")
+    until(lambda: seen.exists() and seen.read_text())
+    assert artemis(f"wait {service} --group v2").code == 0
+    assert artemis(f"canary promote {service} v2 --reason second").code == 0
+    until(lambda: len(seen.read_text().splitlines()) == 3)
+    state, *changes = map(json.loads, seen.read_text().splitlines())
+    assert [each["instance_id"] for each in state["instances"]] == ["a"]
+    assert [(each["change_type"], each["instance"]["instance_id"]) for each in changes] == [
+        ("new", "b"),
+        ("delete", "a"),
+    ]
+
+
+@pytest.mark.slow
 def test_a_command_gets_each_batch_of_changes(artemis: Artemis, start: Start, service: str, tmp_path: Path) -> None:
     seen = tmp_path / "seen"
     start("watch", service, "--exec", f"cat >> {seen}")
