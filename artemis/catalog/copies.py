@@ -7,6 +7,10 @@ a tombstone or an entry in the index of machines. ``artemis.regions`` decides wh
 The exporting region may *mark* an instance as ``held`` (unresponsive, but kept listed by self-preservation) or
 ``warning``. The copies carry the mark as the verdict of one check of the type ``MARK_TYPE``, so that views show it as
 they show a local verdict.
+
+The exporter also marks the instances to which its canary rule gives no share. Their copies get the metadata entry
+``weight=0``, because watches do not show marks, but every view and client knows that this weight is only a last resort.
+The note of the mark's check records that, with the weight to restore.
 """
 
 from __future__ import annotations
@@ -17,7 +21,7 @@ from zlib import crc32
 from msgspec.structs import replace
 
 from artemis import formats
-from artemis.catalog.roles import Roles, without_election
+from artemis.catalog.roles import Roles, without_election, without_marks
 from artemis.catalog.services import ServiceIndex, ServiceView
 from artemis.changes import ChangeHistory, InstanceChangeType
 from artemis.leases.part import Leases
@@ -41,11 +45,19 @@ from artemis.model import (
 from artemis.part import State
 
 MARK_TYPE = "exporter"
+# These texts are part of the log format.
+_NO_SHARE = "no share in its region"
+_OWN_WEIGHT = "; own weight: "
 
 
 def mark_of(record: Record) -> Verdict | None:
-    """The mark of an imported or failover record."""
+    """The verdict in the mark of an imported or failover record. ``passing`` if it only lacks a share."""
     return None if record.health is None else record.health.checks[0].verdict
+
+
+def is_without_share(record: Record) -> bool:
+    """Whether a record is a copy of an instance to which its own region gives no traffic share."""
+    return record.source != "own" and bool(_note_of(record))
 
 
 class Copies:
@@ -134,14 +146,34 @@ class Copies:
     def put_import(self, instance: Instance, encoded: bytes, foreign: ForeignRegistration | None, state: State) -> None:
         """Store an instance whose ids name its region, unless an equal one is stored."""
         key = key_of(instance)
-        index = self.index_of(key.service_id)
-        replaced = index.find(key)
+        replaced = self.index_of(key.service_id).find(key)
+        note = ""
         if replaced is not None:
-            if replaced.encoded == encoded and replaced.foreign == foreign:
+            if is_without_share(replaced) and replaced.instance.group_id == instance.group_id:
+                # The importer would set this mark again, but the instance would get requests until then.
+                instance, note = _without_share(instance)
+                encoded = encode_instance(instance)
+            if replaced.encoded == encoded and replaced.foreign == foreign and _note_of(replaced) == note:
                 return
+        self._store_import(instance, encoded, foreign, replaced, _mark_checks(None, note, state), state)
+
+    def _store_import(
+        self,
+        instance: Instance,
+        encoded: bytes,
+        foreign: ForeignRegistration | None,
+        replaced: Record | None,
+        checks: tuple[CheckStatus, ...],
+        state: State,
+    ) -> None:
+        key = key_of(instance)
+        index = self.index_of(key.service_id)
+        if replaced is not None:
             self._count_import(replaced, index, -1)
         hidden = state.hides(instance, key)
         record = self._store(ImportedRecord, key, encoded, foreign, replaced, None, state, hidden=hidden)
+        if checks:
+            record.health = InstanceHealth(checks, hidden)
         index.put(key, record, instance.service_id, replaced, hidden=hidden)
         self._count_import(record, index, 1)
         _notify(key, state)
@@ -170,12 +202,17 @@ class Copies:
         self._count_import(refreshed, index, 1)
         _notify(key, state)
 
-    def mark_import(self, record: Record, mark: Verdict | None, state: State) -> None:
+    def mark_import(self, record: Record, mark: Verdict | None, state: State, *, no_share: bool) -> None:
         """Set or remove the mark of an imported record."""
-        if mark == mark_of(record):
+        if no_share != is_without_share(record):
+            instance, note = _without_share(record.instance) if no_share else (_as_exported(record), "")
+            checks = _mark_checks(mark, note, state)
+            self._store_import(instance, encode_instance(instance), record.foreign, record, checks, state)
+            return
+        checks = _mark_checks(mark, _note_of(record), state)
+        if mark_of(record) == (checks[0].verdict if checks else None):
             return
         index = self.index_of(record.service_id)
-        checks = () if mark is None else (CheckStatus(0, MARK_TYPE, None, mark, state.at_ms),)
         self._count_import(record, index, -1)
         self._count_import(_set_checks(record, checks, index, state), index, 1)
         _notify(record.key, state)
@@ -183,6 +220,9 @@ class Copies:
     def put_failover(self, source: Record, instance: Instance, state: State) -> None:
         """Store ``instance`` as the failover record of the import ``source``, unless an equal one is stored."""
         key, foreign = key_of(instance), source.foreign
+        if state.log_format >= formats.WEIGHTED_FAILOVER:
+            # Also remove a tag that the instance has set itself, as Patroni does.
+            instance = instance.replace(metadata=without_marks(instance.metadata))
         if state.log_format >= formats.FAILOVER_WITHOUT_ROLE:
             # The primary of another region is not the primary of this service.
             instance = self._roles.present(key, without_election(instance))
@@ -271,7 +311,7 @@ class Copies:
             marked[record.lease_id] = record
         else:
             del marked[record.lease_id]
-        self.marks_digest += sign * crc32(f"{record.lease_id} {mark}".encode())
+        self.marks_digest += sign * crc32(f"{record.lease_id} {mark}{_note_of(record)}".encode())
         if mark == "held":
             add_count(self.held_counts, record.service_id, sign)
 
@@ -292,6 +332,38 @@ class Copies:
 def is_held_copy(record: Record, stale_regions: frozenset[str]) -> bool:
     """Whether lookups mark this imported or failover record as held: it has that mark, or its region is stale."""
     return record.source != "own" and (record.imported_from in stale_regions or mark_of(record) == "held")
+
+
+def _mark_checks(mark: Verdict | None, note: str, state: State) -> tuple[CheckStatus, ...]:
+    """The checks of a copy with this mark."""
+    if mark is None and not note:
+        return ()
+    return (CheckStatus(0, MARK_TYPE, None, mark or "passing", state.at_ms, note=note),)
+
+
+def _note_of(record: Record) -> str:
+    """The note in the mark of a copy. Empty unless it is without a share."""
+    return "" if record.health is None else record.health.checks[0].note
+
+
+def _without_share(instance: Instance) -> tuple[Instance, str]:
+    """An exported instance with the weight 0, and the note for its mark."""
+    metadata = instance.metadata or {}
+    weight = metadata.get("weight")
+    note = _NO_SHARE if weight is None else f"{_NO_SHARE}{_OWN_WEIGHT}{weight}"
+    return instance.replace(metadata={**metadata, "weight": "0"}), note
+
+
+def _as_exported(record: Record) -> Instance:
+    """The instance of a copy without a share, with its own weight again."""
+    instance = record.instance
+    metadata = dict(instance.metadata or {})
+    _, has_weight, weight = _note_of(record).partition(_OWN_WEIGHT)
+    if has_weight:
+        metadata["weight"] = weight
+    else:
+        del metadata["weight"]
+    return instance.replace(metadata=metadata or None)
 
 
 def _set_checks(record: Record, checks: tuple[CheckStatus, ...], index: ServiceIndex, state: State) -> Record:

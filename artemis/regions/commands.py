@@ -9,6 +9,7 @@ from typing import Literal
 
 import msgspec
 
+from artemis import formats
 from artemis.model import ForeignRegistration, Instance, InstanceKey
 from artemis.part import Command, Precondition
 from artemis.traffic.model import Author
@@ -122,9 +123,32 @@ class ImportBatch(Command, frozen=True, tag=14):
     """The URLs that the exporter announces. Ignored if empty, or if those of the link are pinned."""
 
 
-Mark = Literal["held", "warning"]
+HealthMark = Literal["held", "warning"]
 """The exporter's flag on a listed instance. ``held``: it timed out, and only self-preservation keeps it listed.
 ``warning``: one of its checks warns."""
+Mark = Literal["held", "warning", "no-share", "held no-share", "warning no-share"]
+"""All flags of an instance. ``no-share``: the exporter's canary rule gives its group no weight, so its
+copy gets the weight 0."""
+
+_MARKS: dict[tuple[HealthMark | None, bool], Mark | None] = {
+    (None, False): None,
+    ("held", False): "held",
+    ("warning", False): "warning",
+    (None, True): "no-share",
+    ("held", True): "held no-share",
+    ("warning", True): "warning no-share",
+}
+_FLAGS = {mark: flags for flags, mark in _MARKS.items()}
+
+
+def join_mark(health: HealthMark | None, no_share: bool) -> Mark | None:
+    """The mark with these flags. None if there is no flag."""
+    return _MARKS[health, no_share]
+
+
+def split_mark(mark: Mark | None) -> tuple[HealthMark | None, bool]:
+    """The arguments of ``join_mark`` for a mark."""
+    return _FLAGS[mark]
 
 
 class RemoteMark(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -137,13 +161,18 @@ class RemoteMark(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_
 class MarkImported(Command, frozen=True, tag=75):
     """Set the marks of imported instances. Unknown keys are skipped. The outcome and refusals are ``ImportBatch``'s.
 
-    A mark lasts until it is set again, or a put replaces the instance.
+    A mark lasts until it is set again, or a put replaces the instance. ``no-share`` also outlasts a put that keeps the
+    instance's group.
     """
 
     since_format = 7
     name: str
     step: int
     marks: tuple[RemoteMark, ...]
+
+    def required_format(self) -> int:
+        has_no_share = any(split_mark(each.mark)[1] for each in self.marks)
+        return formats.WEIGHTED_FAILOVER if has_no_share else self.since_format
 
 
 class SetFailover(Command, frozen=True, tag=15):

@@ -8,6 +8,9 @@ self-preservation), here or in its own region. A region *offers* its instances t
 2. else the next current region that offers instances, and so on until ``min_up`` are up in all;
 3. if none is up even then, also the first stale region that offers instances.
 
+An instance without a weight, its own or that of its group in the canary rule of either region, does not count as up
+there: it gets requests only as a last resort.
+
 A region is in use from when it is needed until it has not been needed for ``FAILBACK_AFTER_MS``. It leaves at once if
 it is stale and not needed, or no longer in the policy. Each instance that a region in use offers has a *failover
 record* in the service: the imported instance with the plain service id.
@@ -27,7 +30,10 @@ from zlib import crc32
 import msgspec
 from msgspec.structs import replace
 
+from artemis import formats
+from artemis.catalog.copies import mark_of
 from artemis.catalog.part import Catalog
+from artemis.catalog.services import is_weightless
 from artemis.changes import OWN, ChangeHistory, Compacted
 from artemis.checks.part import HealthChecks
 from artemis.model import InstanceKey, canonical, is_serving
@@ -39,6 +45,7 @@ from artemis.regions.imports import Imports, LinkLedger
 from artemis.traffic.model import Author, FailoverChange
 from artemis.traffic.part import Traffic
 from artemis.traffic.sweep import weight
+from artemis.traffic.weights import TrafficSplit
 
 # These constants are part of the log format.
 FAILBACK_AFTER_MS = 30_000
@@ -96,6 +103,8 @@ class Failover(Part):
         self._imports = state.part(Imports)
         self._census = state.part(HealthChecks).census
         self._reserved = state.reserved
+        self._log_format = state.log_format
+        """That of the last log entry, for the queries."""
         self.policies: dict[str, Policy] = {}
         """By canonical service id or ``ALL_SERVICES``, the oldest first. Read only."""
         self.policies_digest = 0
@@ -237,8 +246,14 @@ class Failover(Part):
         return bool(self.policies) and self._is_review_due(clock_ms)
 
     def advance(self, state: State) -> None:
+        self._log_format = state.log_format
         if self.policies:
             self._queue_affected(state)
+            if state.enters_format(formats.WEIGHTED_FAILOVER):
+                # The decisions and the failover records so far follow the former rules.
+                self._queue_all(self._imports.by_name)
+                for service_id, regions in self.in_use.items():
+                    self._unmirrored.update(dict.fromkeys([f"{service_id}@{each.region}" for each in regions]))
         reads = 0
         while self._undecided and reads < READS_MAX:
             reads += DECISION_READS + self._decide(self._undecided.popitem(last=False)[0], state.clock_ms)
@@ -279,16 +294,46 @@ class Failover(Part):
         offers = {region: up for region in regions if (up := self._copies.up[f"{service_id}@{region}"])}
         if not offers:
             return [], 0
-        count, reads = self._count_own(service_id, min_up or 1)
+        enough = min_up or 1
+        split, rule_reads = self._split_of(service_id)
+        count, reads = self._count_own(service_id, split, enough)
         needed: list[str] = []
         stale = [region for region in offers if region in self._copies.stale_regions]
-        for region, offered in offers.items():
+        for region in offers:
             if region not in stale and (min_up is None or count < min_up):
                 needed.append(region)
-                count += offered - self._copies.up_but_held[f"{service_id}@{region}"]
-        return needed if count else needed + stale[:1], reads
+                imported, import_reads = self._count_imported(service_id, region, split, enough - count)
+                count += imported
+                reads += import_reads
+        return needed if count else needed + stale[:1], reads + rule_reads
 
-    def _count_own(self, service_id: str, enough: int) -> tuple[int, int]:
+    def _split_of(self, service_id: str) -> tuple[TrafficSplit | None, int]:
+        """The canary rule of a service, and the cost of reading it. None if the log format ignores weights."""
+        if self._log_format < formats.WEIGHTED_FAILOVER:
+            return None, 0
+        routes = self._catalog.index.routes_of(service_id)
+        rule = None if routes is None else routes.canary
+        return TrafficSplit(rule), 0 if rule is None else len(rule.groups)
+
+    def _count_imported(self, service_id: str, region: str, split: TrafficSplit | None, enough: int) -> tuple[int, int]:
+        """Count the instances of a region that are up, at least until ``enough``. Also returns the records read."""
+        import_id = f"{service_id}@{region}"
+        service = self._copies.service(import_id)
+        if split is None or service is None or not (split.weights or service.weightless_count):
+            return self._copies.up[import_id] - self._copies.up_but_held[import_id], 0
+        count = reads = 0
+        for record in service:
+            if count >= enough:
+                break
+            reads += 1
+            if record.lease_id in service.hidden or mark_of(record) == "held" or is_weightless(record):
+                continue
+            instance = record.instance.replace(service_id=service_id)
+            if is_serving(instance) and split.gives_weight(instance, is_failover=True):
+                count += 1
+        return count, reads
+
+    def _count_own(self, service_id: str, split: TrafficSplit | None, enough: int) -> tuple[int, int]:
         """Count the own instances of a service that are up, until ``enough``. Also returns the records read."""
         service = self._catalog.index.service(service_id)
         if service is None or len(service) == len(service.hidden) + self._copies.failover_counts[service_id]:
@@ -300,8 +345,11 @@ class Failover(Part):
             epoch = record.lease_id
             if record.source != "own" or epoch in service.hidden:
                 continue
-            if epoch not in held_leases.until_ms_by_id and epoch not in held_checks.until_ms_by_id:
-                count += is_serving(record.instance)
+            if epoch in held_leases.until_ms_by_id or epoch in held_checks.until_ms_by_id:
+                continue
+            instance = record.instance
+            if is_serving(instance) and (split is None or (not is_weightless(record) and split.gives_weight(instance))):
+                count += 1
                 if count >= enough:
                     break
         return count, reads
@@ -355,6 +403,7 @@ class Failover(Part):
         return Section([head, *self.policies.values(), *self.in_use.items()])
 
     def restore(self, reader: SectionReader, state: State) -> None:
+        self._log_format = state.log_format
         head = reader.row(_SectionHead)
         self._review_ms, self._watched, self._epochs = head.review_ms, set(head.watched), head.epochs
         self._undecided = OrderedDict.fromkeys(head.undecided)

@@ -30,6 +30,7 @@ from artemis.regions.commands import (
     PutImport,
     RemoteChange,
     RemoteDelete,
+    split_mark,
 )
 from artemis.regions.ids import imported_instance, imported_key, is_region_name
 from artemis.traffic.part import Traffic
@@ -136,7 +137,7 @@ class Imports(Part):
         return self._copies.indexes[name].freeze()
 
     def marked(self, name: str) -> list[Record]:
-        """The records of an import that are marked ``held`` or ``warning``, in an order that differs between nodes."""
+        """The records of an import that have a mark, in an order that differs between nodes."""
         return list(self._copies.marked.get(name, {}).values())
 
     def would_change(self, name: str, change: RemoteChange) -> bool:
@@ -236,7 +237,8 @@ class Imports(Part):
         index = self._copies.indexes[command.name]
         for each in command.marks:
             if (record := index.find(self._write_of(RemoteDelete(each.key), command.name).key)) is not None:
-                self._copies.mark_import(record, each.mark, state)
+                verdict, no_share = split_mark(each.mark)
+                self._copies.mark_import(record, verdict, state, no_share=no_share)
         return Imported(state.revision, self._step(former, state))
 
     def _write_of(self, change: RemoteChange, region: str) -> _Write:

@@ -68,6 +68,12 @@ class Row:
     group: str | None = None
     """The group in which the canary rule counts it. None without that rule."""
     is_primary: bool = False
+    is_last_resort: bool = False
+    """It is imported, and the canary rule of its own region gives its group no weight."""
+
+    @property
+    def weight(self):
+        return 0 if self.is_last_resort else self.instance.weight
 
     @property
     def id(self):
@@ -132,7 +138,16 @@ class Region:
 
     def export(self):
         rows = [row for service in {key[0] for key in self.instances} for row in self.own(service)]
-        return [replace(row, instance=replace(row.instance), is_remote=True) for row in rows if row.state in LISTED]
+        return [
+            replace(row, instance=replace(row.instance), is_remote=True, is_last_resort=not self.has_weight(row))
+            for row in rows
+            if row.state in LISTED
+        ]
+
+    def has_weight(self, row):
+        """Whether the canary rule, if there is one, gives the group of an own instance a weight."""
+        canary = self.canaries.get(row.instance.service)
+        return canary is None or bool(canary.get(row.instance.group))
 
     def imported(self, service):
         rows = []
@@ -148,7 +163,8 @@ class Region:
     def needs_failover(self, service):
         if service not in self.policies or not any(row.state in SERVING for row in self.imported(service)):
             return False
-        available, min_up = sum(row.state in AVAILABLE for row in self.own(service)), self.policies[service]
+        available = sum(row.state in AVAILABLE and self.has_weight(row) for row in self.own(service))
+        min_up = self.policies[service]
         if self.stale_copy is not None:
             return not available
         return min_up is None or available < min_up
@@ -175,20 +191,26 @@ def with_shares(rows, canary):
         return row.instance.group
 
     serving = [row for row in rows if row.state in SERVING]
-    weights = {group: canary[group] for group in map(group_of, serving) if group in (canary or ())}
+    has_own_weights = any(row.weight for row in serving)
+
+    def size_of(row):
+        return row.weight if has_own_weights else 1
+
+    groups = map(group_of, filter(size_of, serving))
+    weights = {group: canary[group] for group in groups if group in (canary or ())}
     if not any(weights.values()):  # some instance is better than none
         weights = dict.fromkeys(weights, 1)
     sizes = Counter()
     for row in serving:
-        sizes[group_of(row)] += row.instance.weight
+        sizes[group_of(row)] += size_of(row)
 
     def share_of(row):
-        if row.state not in SERVING:
+        if row.state not in SERVING or not size_of(row):
             return 0.0
         if not weights:
-            return row.instance.weight / sizes.total()
+            return size_of(row) / sizes.total()
         group = group_of(row)
-        return weights.get(group, 0) / sum(weights.values()) * row.instance.weight / sizes[group]
+        return weights.get(group, 0) / sum(weights.values()) * size_of(row) / sizes[group]
 
     return [replace(row, share=share_of(row), group=group_of(row)) for row in rows]
 

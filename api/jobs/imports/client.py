@@ -121,7 +121,7 @@ class ExporterClient:
             return _decode(content, Resync) if body.status_code == HTTPStatus.CONFLICT else self._head(content)
 
     async def marks(self, url: str, after: int) -> MarksPage:
-        """Fetch a page of the instances that the exporter marks as ``held`` (lease overdue) or ``warning``.
+        """Fetch a page of the instances that the exporter has marked.
 
         ``after``: 0, or the ``next`` of the previous page.
         """

@@ -183,7 +183,7 @@ class Follower:
         # Send the request one round trip before the rate limit allows the next commit. A page fetched earlier would
         # have to wait, and would lack the changes made meanwhile.
         await self._throttle(early_s=self._round_trip_s)
-        if not self._is_continuing:  # after an error, resync or takeover, recheck all held and warning marks
+        if not self._is_continuing:  # after an error, resync or takeover, recheck all marks
             self._marks = MarkFollower(self._node, self._name)
         sent = self._clocks()
         head = await client.changes(url, cursor, self._wait_ms())

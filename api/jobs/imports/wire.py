@@ -12,7 +12,8 @@ responds with 503.
 The importer treats its copy as current at the time it sent the request plus ``current_ms``, so the clocks of the
 regions need not agree. When the digest in ``marks`` changes, the importer reads the marks, at most once a second.
 
-A *mark* flags an instance as ``held`` (its lease is overdue, but protected from eviction) or ``warning``.
+A *mark* flags an instance as ``held`` (its lease is overdue, but protected from eviction) or ``warning``, and as
+``no_share`` (the exporter's canary rule gives its group no weight).
 """
 
 from __future__ import annotations
@@ -102,6 +103,8 @@ class MarksPage(Struct):
     warning: Annotated[list[ExportedInstance], Meta(max_length=PAGE_MARKS_MAX)]
     next: _Count | None
     """The value of the query parameter ``marks`` for the next page. None on the last page."""
+    no_share: Annotated[list[ExportedInstance], Meta(max_length=PAGE_MARKS_MAX)] = []
+    """These may also be in one of the other lists."""
 
 
 class Chunk(Struct, omit_defaults=True):

@@ -1,8 +1,8 @@
 """``GET …/api/export``: the feed from which another region's cluster replicates the exported instances.
 
 With ``cursor``, the response has the changes after it, and waits up to ``wait`` milliseconds for the first one. Without
-a cursor it is the whole export. With ``marks``, it lists the instances that are held (kept by self-preservation) or
-have a check that warns. Other parameters are ignored, because regions upgrade separately.
+a cursor it is the whole export. With ``marks``, it lists the instances that are held (kept by self-preservation),
+have a check that warns, or have no share. Other parameters are ignored, because regions upgrade separately.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from artemis.api.jobs.imports import wire
 from artemis.api.protocols.common.responses import http_error
 from artemis.api.service.regions.export import NOW, ExportedChange, MarksPage, Page, Position, WholeExport
 from artemis.errors import ArtemisError
+from artemis.regions.commands import split_mark
 
 WAIT_MS = 2_000
 WAIT_MS_MAX = 30_000
@@ -90,9 +91,16 @@ def _head(position: Position, changes: list[wire.ExportChange], *, more: bool, m
 
 
 def _marks(page: MarksPage) -> bytes:
-    held = [wire.exported_key(key) for key, mark in page.marks if mark == "held"]
-    warning = [wire.exported_key(key) for key, mark in page.marks if mark == "warning"]
-    return msgspec.json.encode(wire.MarksPage(page.digest, held, warning, page.next))
+    encoded = wire.MarksPage(page.digest, [], [], page.next)
+    for key, mark in page.marks:
+        health, no_share = split_mark(mark)
+        if health == "held":
+            encoded.held.append(wire.exported_key(key))
+        elif health == "warning":
+            encoded.warning.append(wire.exported_key(key))
+        if no_share:
+            encoded.no_share.append(wire.exported_key(key))
+    return msgspec.json.encode(encoded)
 
 
 def _change(change: ExportedChange) -> wire.ExportChange:

@@ -24,7 +24,7 @@ from artemis.api.load.processes import Usage
 from artemis.api.service.context import Deadline, read_barrier
 from artemis.api.service.discovery.consistency import is_current
 from artemis.api.service.discovery.feed import ChangeFeed
-from artemis.api.service.regions.marks import Marks, digest_of
+from artemis.api.service.regions.marks import Marks
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 from artemis.api.service.waiters import TIMER_S
@@ -32,7 +32,7 @@ from artemis.catalog.services import ServiceView
 from artemis.changes import OWN, Change, Compacted, InstanceChange
 from artemis.errors import InvalidInput, Unavailable
 from artemis.model import InstanceKey, Record, canonical
-from artemis.regions.commands import Mark
+from artemis.regions.commands import Mark, join_mark
 
 NOW = "now"
 """The cursor of the current revision. It tests a token without reading any instance."""
@@ -116,10 +116,10 @@ class Page(NamedTuple):
 
 
 class MarksPage(NamedTuple):
-    """A page of the exported instances that are marked ``warning``, or ``held`` by self-preservation (``marks.py``)."""
+    """A page of the exported instances that have a mark (``marks.py``)."""
 
     digest: str
-    marks: list[tuple[InstanceKey, Mark]]
+    marks: list[tuple[InstanceKey, Mark | None]]
     next: int | None
     """The lease id after which the next page starts. None on the last."""
 
@@ -195,22 +195,22 @@ class ExportService:
         reached = current._replace(revision=found[len(page) - 1].revision) if more else current
         current_ms = int((loop.time() - started) * 1000) - self._node.status().apply_lag_ms
         position = Position(self._region, reached, current_ms, member_urls(self._node))
-        return Page(position, page, more, digest_of(await self._marks.current()))
+        return Page(position, page, more, await self._marks.digest())
 
     async def marks(self, token: Token, after: int) -> MarksPage:
         """The marks of the exported instances whose lease ids follow ``after``."""
         self._cursor(token)
-        marks = await self._marks.current()
-        digest, prefixes = digest_of(marks), self._renewed(token).services
-        page: list[tuple[InstanceKey, Mark]] = []
+        digest, health, no_share = await self._marks.current()
+        prefixes = self._renewed(token).services
+        page: list[tuple[InstanceKey, Mark | None]] = []
         size = 0
-        async for some in slices(sorted(filter(after.__lt__, marks)), MEDIUM_BATCH_SIZE):
+        async for some in slices(sorted(filter(after.__lt__, no_share.union(health))), MEDIUM_BATCH_SIZE):
             for lease_id in some:
                 record = self._node.registry.with_lease_id(lease_id)
                 if record is None or not _covers(prefixes, record.service_id):
                     continue
                 if (characters := _characters(record.key)) <= KEY_CHARACTERS_MAX:
-                    page.append((record.key, marks[lease_id]))
+                    page.append((record.key, join_mark(health.get(lease_id), lease_id in no_share)))
                     size += characters
                 if len(page) == PAGE_MARKS_MAX or size > PAGE_BYTES_MAX:
                     return MarksPage(digest, page, lease_id)
@@ -233,7 +233,10 @@ class ExportService:
         return export
 
     async def _next_changes(self, revision: int, token: Token, deadline: float) -> list[InstanceChange] | None:
-        """All exported changes from ``revision`` to the applied state, once there are any. None: compacted."""
+        """All exported changes from ``revision`` to the applied state, once there are any. None: compacted.
+
+        A change of a route rule ends the wait too, because it may have changed marks.
+        """
         loop = asyncio.get_running_loop()
         while True:
             registry = self._node.registry
@@ -241,9 +244,10 @@ class ExportService:
             if isinstance(changes, Compacted):
                 return None
             found, revision = _exported(changes, token.services), registry.revision
-            if found or self._feed.draining or deadline - loop.time() < TIMER_S:
+            has_reload = any(each.type == "reload" and _covers(token.services, each.service_id) for each in changes)
+            if found or has_reload or self._feed.draining or deadline - loop.time() < TIMER_S:
                 return found
-            with self._feed.subscribe(revision, reloads=False, actor=Actor(token.id)) as subscription:
+            with self._feed.subscribe(revision, reloads=True, actor=Actor(token.id)) as subscription:
                 await subscription.next(deadline - loop.time())
 
     def _cursor(self, token: Token) -> Cursor:

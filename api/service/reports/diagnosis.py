@@ -29,7 +29,7 @@ from artemis.api.service.registration.input_warnings import warnings_of
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices
 from artemis.api.service.spelling import closest_name
 from artemis.catalog.alarms import node_name_of
-from artemis.catalog.copies import mark_of
+from artemis.catalog.copies import is_without_share, mark_of
 from artemis.catalog.machines import canonical_address, machine_of
 from artemis.catalog.worker_ids import configured_id, worker_prefix
 from artemis.changes import IMPORTED, OWN, InstanceChange
@@ -502,7 +502,9 @@ def _traffic_obstacles(record: Record, table: RoutingTable) -> Iterator[tuple[Fi
         yield "not-up", f"Its status is {instance.status!r}, and most clients take only instances that are up."
     if table.excludes(record):
         text = f"The rule {CANARY} gives it a share of 0, so callers do not choose it. See `artemis traffic`."
-        if not own_weight(instance):
+        if is_without_share(record):
+            text = f"The rule {CANARY} of its region {record.imported_from} gives it a share of 0."
+        elif not own_weight(instance):
             text = "Its metadata has a weight of 0, so it gets no requests while another instance can take them."
         yield "no-share", text
 
