@@ -185,7 +185,7 @@ GUARDED_BRING_BACKS: Final = 14
 """A transaction may require that the pull-outs of a target have certain authors (``OperationsAre``)."""
 WEIGHTED_FAILOVER: Final = 14
 """An instance without a weight does not count towards the minimum of a failover, and an instance that a failover adds
-never has the tag of the primary (``regions.failover``)."""
+never has the tag of the primary (``regions.failover``). An import may have the mark ``no-share`` (``MarkImported``)."""
 RULE_MEMORY: Final = 14
 """A route rule remembers its past, and whether its weights apply to a group in all zones (``RuleMemory``)."""
 WHOLE_GROUPS: Final = 14

@@ -57,6 +57,8 @@ class RoutedGroup:
     """The group's share of the requests."""
     instance_ids: tuple[str, ...] = ()
     """IDs of further instances that belong to the group."""
+    by_name: bool = False
+    """Whether the weights of the group's zones add up and apply wherever it runs, as they always do in ``canary``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +113,7 @@ class Services(Provenance):
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class WatchedChange:
-    """One change. Revisions are unique over the whole cluster."""
+    """One change. Revisions are unique over the whole cluster, except that a reload may repeat the one before it."""
 
     revision: int
     type: ChangeType

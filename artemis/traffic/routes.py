@@ -56,6 +56,11 @@ class Route(msgspec.Struct, frozen=True, gc=False):
     """Whether the weights of a group apply to all its zones (``RuleMemory.by_name``)."""
 
     @property
+    def needs_marking(self) -> bool:
+        """Whether it is by name, and callers cannot tell that from its name."""
+        return self.by_name and canonical(self.name) != CANARY
+
+    @property
     def weighted(self) -> Rule:
         """The rule in the form that ``artemis.traffic.weights`` takes."""
         groups = (

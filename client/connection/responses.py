@@ -383,7 +383,7 @@ def decode_service(
         versions=tuple(versions),
         routes={
             canonical(rule.route_id): tuple(
-                RoutedGroup(group.group_key, group.weight, tuple(group.instance_ids or ()))
+                RoutedGroup(group.group_key, group.weight, tuple(group.instance_ids or ()), rule.by_name)
                 for group in rule.groups or ()
             )
             for rule in found.route_rules or ()

@@ -127,6 +127,7 @@ class WireRule(msgspec.Struct, rename="camel"):
 
     route_id: str
     groups: list[WireGroup] | None = None
+    by_name: bool = False
 
 
 class WireService(msgspec.Struct, rename="camel"):

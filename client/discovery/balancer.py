@@ -311,7 +311,7 @@ def _first_then_others(first: Balancer, rotation: WeightedRoundRobin[Balancer]) 
     yield from (group for group, _ in others)
 
 
-def _rule_of(name: str, groups: Iterable[RoutedGroup], instances: Iterable[Instance]) -> Rule:
+def _rule_of(name: str, groups: Collection[RoutedGroup], instances: Iterable[Instance]) -> Rule:
     """Convert a rule as lookups send it, with the path of each group but not its name."""
     # A name is the last part of a path, unless it contains a slash itself.
     with_slash = sorted({group_name(each) for each in instances if "/" in (each.group_id or "")}, key=len, reverse=True)
@@ -319,7 +319,8 @@ def _rule_of(name: str, groups: Iterable[RoutedGroup], instances: Iterable[Insta
     def name_of(path: str) -> str:
         return next((each for each in with_slash if path.endswith(f"/{each}")), path.rpartition("/")[2])
 
-    return Rule(name, tuple(WeightedGroup(g.path, name_of(g.path), g.weight, g.instance_ids) for g in groups))
+    weighted = tuple(WeightedGroup(each.path, name_of(each.path), each.weight, each.instance_ids) for each in groups)
+    return Rule(name, weighted, by_name=any(each.by_name for each in groups))
 
 
 def _least_loaded(

@@ -173,7 +173,8 @@ class CachedService:
             if change.revision <= known:
                 continue
             if change.type == "reload":
-                self.read_at = now
+                if change.because != "zones":  # the balancer divides the share of a group among its zones itself
+                    self.read_at = now
                 continue
             if change.type == "delete":
                 found.pop(key_of(change.instance), None)

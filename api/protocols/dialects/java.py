@@ -166,7 +166,8 @@ def _route(rule: Route, listed: ListInstances) -> dict[str, object]:
         }
         for group in rule.groups
     ]
-    return {"groups": groups, "routeId": rule.name, "strategy": rule.strategy}
+    by_name = {"byName": True} if rule.needs_marking else {}
+    return {**by_name, "groups": groups, "routeId": rule.name, "strategy": rule.strategy}
 
 
 def _record_fields(record: Record, held: Set[int]) -> dict[str, object]:

@@ -65,6 +65,7 @@ class FieldNames(NamedTuple):
     lease_epoch: str = "lease_epoch"
     route_rules: str = "route_rules"
     route_id: str = "route_id"
+    by_name: str = "by_name"
     logic_instances: str = "logic_instances"
     group_key: str = "group_key"
     instance_ids: str = "instance_ids"
@@ -172,7 +173,8 @@ class Snake(Dialect):
             }
             for group in rule.groups
         ]
-        return {names.route_id: rule.name, "strategy": rule.strategy, "groups": groups}
+        by_name = {names.by_name: True} if rule.needs_marking else {}
+        return {names.route_id: rule.name, "strategy": rule.strategy, "groups": groups, **by_name}
 
     def unknown_service(self, service_id: str) -> bytes:
         return self._service(service_id, b"", None, list_at_once)

@@ -317,11 +317,16 @@ class ServiceRouteGroup(Struct):
 
 
 class ServiceRoute(Struct):
-    """How callers should divide their requests between groups of instances."""
+    """How callers should divide their requests between groups of instances.
+
+    In the rule `canary`, and in one with `by_name`, the weights of a group add up and apply wherever it runs. A caller
+    that adds them up itself can ignore the reloads with `because: zones`.
+    """
 
     route_id: str
     strategy: str
     groups: list[ServiceRouteGroup]
+    by_name: bool | None = None
 
 
 class Service(Struct):

@@ -8,9 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from artemis.changes import Change, ZonesChange
-from artemis.model import canonical
 from artemis.registry import Registry
-from artemis.traffic.weights import CANARY
 
 
 def needs_zone_reloads(registry: Registry, service_id: str) -> bool:
@@ -19,7 +17,7 @@ def needs_zone_reloads(registry: Registry, service_id: str) -> bool:
         return False
     service = registry.whole_service(service_id)
     rules = () if service is None or service.routes is None else service.routes.rules
-    return any(rule.by_name and canonical(rule.name) != CANARY for rule in rules)
+    return any(rule.needs_marking for rule in rules)
 
 
 def with_zone_reloads(registry: Registry, changes: Sequence[Change]) -> Sequence[Change]:

@@ -103,7 +103,7 @@ def test_rolling_back_the_last_serving_group_is_refused(console):
     console.confirm("canary", preview(console, "10"))
     for name in "ab":
         console.register(name=name, group_id="stable", status="down")
-    page = console.get("roll-back", service="orders", group="next")
+    page = console.get("roll-back", 400, service="orders", group="next")
     assert "has no serving instances outside group" in page.text
 
 

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 WAIT_S = 60.0
 POLL_S = 0.05
 """How often the local view is counted, which makes no request."""
-HELD_POLL_S = 0.5
-"""How often a node is asked, about what a view does not tell: which instances are held, or rolled back."""
+ASK_S = 0.5
+"""How often a node is asked, while the count may depend on instances that are held or rolled back."""
 
 
 @click.command(cls=CliCommand, short_help="Wait until enough instances are available.")
@@ -58,16 +58,10 @@ def wait(service: str, count: int, group: str | None) -> None:
                     once.lookup(service)
                 except Unavailable as exc:
                     cause = exc.message
-        ask_at = 0.0
-        rolled_back: list[Instance] = []
         while True:
-            up: int | None = None if view.stale else _count(view, group)
-            pause_s = POLL_S
-            # Ask for held instances before reporting success, and now and then for those of a rolled-back group.
-            if up is not None and (up >= count or (group is not None and time.monotonic() >= ask_at)):
-                if up >= count:
-                    pause_s = HELD_POLL_S
-                ask_at = time.monotonic() + HELD_POLL_S
+            up, pause_s = None if view.stale else _count(view, group), POLL_S
+            if up is not None and (up >= count or group is not None):
+                # A view does not tell which instances are held, and lacks those of a rolled-back group.
                 try:
                     rolled_back = [] if group is None else _rolled_back(client, service, group)
                     up = _count(view, group, _held(client, service), rolled_back)
@@ -75,15 +69,14 @@ def wait(service: str, count: int, group: str | None) -> None:
                     up, cause = None, exc.message
                 if up is not None and up >= count:
                     break
-            elif up is not None and rolled_back:
-                up = _count(view, group, (), rolled_back)
+                pause_s = ASK_S
             if time.monotonic() >= deadline:
                 if up is None:
                     message = f"no node reported how many instances of {service} are up; {cause}"
                     raise CommandError(message, EXIT_UNAVAILABLE)
                 message = f"{_text(up, service, group)}, not {count}{_uncounted(view, group, up)}"
                 raise CommandError(message, code="not-in-time")
-            time.sleep(pause_s)
+            time.sleep(max(0.0, min(pause_s, deadline - time.monotonic())))
     show({"service_id": service, "up": up, "revision": view.revision}, [printable(_text(up, service, group))])
 
 
