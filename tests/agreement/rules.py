@@ -116,6 +116,7 @@ class Region:
             ("machine", instance.ip),
             ("zone", service, instance.zone),
             ("group", service, instance.zone, instance.group),
+            ("whole-group", service, instance.group),
         }
         if instance.is_drained or targets & self.pull_outs:
             return "pulled-out"
@@ -216,13 +217,22 @@ def with_shares(rows, canary):
 
 
 def canary_weights(region, service, group, percent):
-    """The other groups divide the rest as before, or else by their sizes. None if the node refuses the change."""
+    """The other running groups divide the rest as before, or else by their sizes.
+
+    None if the node refuses the change, or if it depends on the past of the rule, which ``rollout_model.py`` covers.
+    """
     if service not in region.canaries and not region.own(service):
         return None
     weights = region.canaries.get(service, {})
-    excluded = {group} | {target[3] for target in region.rollbacks if target[1] == service}
-    others = {name: weight for name, weight in weights.items() if weight and name not in excluded}
-    others = others or Counter(row.instance.group for row in region.own(service) if row.instance.group not in excluded)
+    excluded = {group} | {target[-1] for target in region.rollbacks if target[1] == service}
+    running = Counter(row.instance.group for row in region.own(service) if row.instance.group not in excluded)
+    weighted = {name: weight for name, weight in weights.items() if weight and name not in excluded}
+    others = {name: weight for name, weight in weighted.items() if name in running}
+    if not others and len(running) > 1 and percent < 100:
+        is_all_available = all(row.state in AVAILABLE for row in region.own(service))
+        if weights or not is_all_available:
+            return None
+    others = others or running or weighted
     if not others and percent < 100:
         return None
     rest = {name: (100 - percent) * size / sum(others.values()) for name, size in others.items()}

@@ -202,6 +202,7 @@ class Scenario:
         self.rules[region].pull_outs.remove(target)
         self.rules[region].rollbacks.discard(target)
         await self._operate(self.rules[region], "bring-back", target)
+        await self._read_group_pull_outs(region)  # a group returns from the pull-outs of its zones too
 
     async def _operate(self, region, path, target):
         kind, *names = target
@@ -210,8 +211,11 @@ class Scenario:
             "machine": ("ip",),
             "zone": ("service_id", "zone_id"),
             "group": ("service_id", "zone_id", "group_id"),
+            "whole-group": ("service_id", "group_id"),
         }[kind]
         named = dict(zip(fields, names, strict=True), region_id=names[0].partition("@")[2] or region.name)
+        if kind == "whole-group":
+            kind, named = "group", {**named, "all_zones": True}
         await self.sites[region.name].post(f"/api/{path}", {kind: named, "strict": False, **AUTHOR})
 
     @step
@@ -219,13 +223,15 @@ class Scenario:
         weights = rules.canary_weights(self.rules[region], service, group, percent)
         if weights is not None:
             self.rules[region].canaries[service] = weights
-            await self._change_rule(region, service, "set", canary={"group_id": group, "percent": percent})
+            await self._change_rule(region, service, "set", canary={"group_id": group, "percent": percent}, force=True)
 
     @step
     async def roll_back_canary(self, region, service, group):
-        canary = self.rules[region].canaries[service]
-        if canary.get(group) and any(weight for name, weight in canary.items() if name != group):
-            self.rules[region].canaries[service] = rules.canary_weights(self.rules[region], service, group, 0)
+        model = self.rules[region]
+        weights = rules.canary_weights(model, service, group, 0)
+        has_other = any(row.state in rules.SERVING and row.instance.group != group for row in model.own(service))
+        if model.canaries[service].get(group) and weights and has_other:
+            model.canaries[service] = weights
             await self._change_rule(region, service, "rollback", group_id=group)
             members = [row for row in self.rules[region].own(service) if row.instance.group == group]
             assert {row.state for row in members} <= {"pulled-out"}, "a rollback pulls out the whole group"
@@ -236,23 +242,22 @@ class Scenario:
         await self._change_rule(region, service, "delete")
 
     async def _change_rule(self, region, service, path, **fields):
-        """Change the canary rule.
+        body = {"service_id": service, "rule": "canary", **AUTHOR, **fields}
+        await self.sites[region].post(f"/api/rules/{path}", body)
+        await self._read_group_pull_outs(region)
 
-        That may pull groups out or bring them back, zone by zone. The model does not predict these pull-outs, but
-        copies them from the node's traffic report.
-        """
-        site, model = self.sites[region], self.rules[region]
-        await site.post(f"/api/rules/{path}", {"service_id": service, "rule": "canary", **AUTHOR, **fields})
-        groups = [each for each in (await site.get("/api/traffic"))["out"] if each["target"] == "group"]
-        model.pull_outs = {target for target in model.pull_outs if target[0] != "group"}
-        model.pull_outs |= {
-            ("group", each["service_id"], each.get("zone_id") or "", each["group_id"]) for each in groups
-        }
-        model.rollbacks = {
-            ("group", each["service_id"], each.get("zone_id") or "", each["group_id"])
-            for each in groups
-            if any(order.get("operation") == "rollback" for order in each["orders"])
-        }
+    async def _read_group_pull_outs(self, region):
+        """The model does not predict how a change of a rule affects these, but copies them from the traffic report."""
+        model, out = self.rules[region], (await self.sites[region].get("/api/traffic"))["out"]
+        model.pull_outs = {target for target in model.pull_outs if target[0] not in ("group", "whole-group")}
+        model.rollbacks = set()
+        for row in [each for each in out if each["target"] == "group"]:
+            target = ("group", row["service_id"], row.get("zone_id") or "", row["group_id"])
+            if row.get("all_zones"):
+                target = ("whole-group", row["service_id"], row["group_id"])
+            model.pull_outs.add(target)
+            if any(order.get("operation") == "rollback" for order in row["orders"]):
+                model.rollbacks.add(target)
 
     @step
     async def set_failover(self, region, service, min_up):

@@ -100,6 +100,14 @@ class Sdk:
         rules = (await self._call("service", manager, service=service))["service"]["routeRules"]
         return {rule["routeId"]: {group["groupKey"]: _ids(group) for group in rule["groups"]} for rule in rules}
 
+    async def weights(self, manager: str, service: str) -> dict[str, dict[frozenset[str], int]]:
+        """By route rule, the weight of each group that has both a weight and instances, by these instances."""
+        rules = (await self._call("service", manager, service=service))["service"]["routeRules"]
+        return {
+            rule["routeId"]: {_ids(each): each["weight"] for each in rule["groups"] if each["weight"] and _ids(each)}
+            for rule in rules
+        }
+
     def kill(self) -> None:
         assert self._process is not None
         self._process.kill()

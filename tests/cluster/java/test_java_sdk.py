@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
+import httpx
 import pytest
 
 from jepsen_lite.cluster import Cluster
@@ -158,6 +159,50 @@ async def test_the_sdk_is_told_what_operators_take_out_and_how_they_route(
             assert (await watcher.routes("watcher", service)).get("my-rule") == members
 
         await eventually_async(routed, "the SDK has the rule")
+
+
+async def test_the_sdk_follows_a_canary_and_another_rule_while_groups_change_zones(
+    cluster: Cluster, calls: Calls, service: str, class_path: str
+) -> None:
+    async def post(path: str, **body: Any) -> None:
+        async with httpx.AsyncClient(trust_env=False, timeout=SETTLE_S) as http:
+            response = await http.post(f"{cluster.addresses['n2'].url}/api/{path}", json=body)
+        assert response.json()["response_status"]["status"] == "success", response.text
+
+    async def start(name: str, zone: str) -> None:
+        fields = {"region_id": REGION, "service_id": service, "instance_id": name, "url": f"http://{name}.test/"}
+        await post(
+            "registry/register", instances=[{**fields, "zone_id": zone, "group_id": name[:2], "permanent": True}]
+        )
+
+    async def has_weights(**by_rule: dict[str, int]) -> None:
+        async def attempt() -> None:
+            found = await watcher.weights("watcher", service)
+            assert {
+                rule: {" ".join(sorted(ids)): each for ids, each in found[rule].items()} for rule in found
+            } == by_rule
+
+        await eventually_async(attempt, f"the SDK has the weights {by_rule}")
+
+    change = {"service_id": service, "by": "ann", "reason": "a test"}
+    async with sdk(cluster, class_path, "watcher") as watcher:
+        await start("v1-x", "a")
+        await start("v2-x", "a")
+        await watcher.listen("watcher", service)
+        await post("rules/set", **change, rule="colors", canary={"group_id": "v2", "percent": 20})
+        await has_weights(colors={"v1-x": 80, "v2-x": 20})
+        await start("v1-x", "b")
+        await start("v2-y", "c")
+        await has_weights(colors={"v1-x": 80, "v2-x": 10, "v2-y": 10})
+        await post("rules/set", **change, rule="canary", canary={"group_id": "v2", "percent": 10})
+        await start("v1-y", "c")
+        await has_weights(
+            colors={"v1-x": 40, "v1-y": 40, "v2-x": 10, "v2-y": 10},
+            canary={"v1-x": 45, "v1-y": 45, "v2-x": 5, "v2-y": 5},
+        )
+        await post("rules/rollback", **change, rule="canary", group_id="v2")
+        await start("v2-z", "d")
+        await has_weights(colors={"v1-x": 40, "v1-y": 40}, canary={"v1-x": 50, "v1-y": 50})
 
 
 async def test_the_sdk_keeps_its_instances_and_hears_everything_when_nodes_are_killed(

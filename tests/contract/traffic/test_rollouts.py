@@ -1,0 +1,43 @@
+"""Generated rollouts: every view gives every instance the share that ``docs/canary.md`` promises.
+
+``tests/releases/test_rollouts.py`` continues those that the previous release has begun.
+"""
+
+from random import Random
+
+import pytest
+
+from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT
+from tests.support import old_logs
+from tests.support.linked_node import LinkedNode
+from tests.support.rollout_runs import UNLIMITED, Run
+
+SEEDS = [
+    0,
+    *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4)),
+    *(pytest.param(seed, marks=pytest.mark.repetition) for seed in range(4, 60)),
+]
+
+
+@pytest.mark.parametrize("rule", ["canary", "colors"])
+@pytest.mark.parametrize("seed", SEEDS)
+def test_every_view_follows_the_model(rule, seed):
+    linked = LinkedNode(settings=UNLIMITED)
+    run = Run(Random(f"{rule} {seed}"), rule, linked.api.post)
+    run.begin()
+    run.play(linked, 80 if seed else 20)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rule", ["canary", "colors"])
+@pytest.mark.parametrize("seed", SEEDS[:1] + SEEDS[4:])
+def test_a_rollout_continues_through_a_held_upgrade(rule, seed):
+    linked = LinkedNode(settings=UNLIMITED, log_format=PREVIOUS_FORMAT)
+    run = Run(Random(f"held {rule} {seed}"), rule, linked.api.post)
+    run.begin()
+    for _ in range(20):
+        run.change_rule()
+        run.check(linked)
+    old_logs.upgrade(linked.cluster)
+    run.settle(linked)
+    run.play(linked, 20)
