@@ -169,7 +169,10 @@ def test_an_instance_with_the_weight_0_is_critical_and_no_response_has_that_weig
         info |= {"port": {"$": 80, "@enabled": "true"}, "status": "UP"}
         info["dataCenterInfo"] = {"@class": "com.netflix.appinfo.MyDataCenterInfo", "name": "MyOwn"}
         api.post("/eureka/apps/WEB", {"instance": info}).raise_for_status()
-    assert len(a.get("health/service/web?passing")) == (weight != "0")
+    assert len(a.get("health/service/web?passing")) == 1  # no other instance can take its requests
+    other = snake_instance("web", "other", ip=A, port=81, machine_name=None)
+    api.post("/api/registry/register", {"instances": [other]}).raise_for_status()
+    assert len(a.get("health/service/web?passing")) == (1 if weight == "0" else 2)
     assert len(a.get("health/state/critical")) == (weight == "0")
     weights = [
         a.get("health/service/web")[0]["Service"]["Weights"],
