@@ -254,7 +254,7 @@ async def eureka_list(site, target):
 
 
 def eureka_with_regions(region, name):
-    return sorted(expected.called(own(region.table(name))) + expected.serving(region.imported(name)))
+    return sorted(expected.called(own(region.table(name))) + expected.called(with_shares(region.imported(name), None)))
 
 
 @view(expected.called, imports=False)

@@ -29,12 +29,12 @@ from artemis.api.http.requests import ApiRequest
 from artemis.api.protocols.common.lists import LineBatch
 from artemis.api.protocols.common.responses import refusal_for
 from artemis.api.service.discovery.consistency import ReadOptions, ReadResult
-from artemis.api.service.discovery.routing import rule_for
+from artemis.api.service.discovery.routing import OWN_WEIGHTS, rule_for
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE
 from artemis.catalog.services import ServiceView
 from artemis.errors import Unavailable
 from artemis.model import canonical
-from artemis.traffic.weights import CANARY
+from artemis.traffic.weights import CANARY, NO_RULE
 
 _PARAMETERS = ("services", "region", "zone", "metadata", "tag", "all", "from", "rule")
 RULE_CHARACTERS_MAX = 256
@@ -77,15 +77,19 @@ class Selection(NamedTuple):
     """The services that the caller may read, or None for all. Applies only if ``services`` is None."""
 
 
-def read_rule(query: Iterable[tuple[str, str]], default: str = CANARY) -> str:
-    """Parse ``rule``: the canonical name of a route rule, or ``none``. Raises ``HTTPException`` (400)."""
+def read_rule(query: Iterable[tuple[str, str]], default: str = CANARY, *, may_list_all: bool = False) -> str:
+    """Parse ``rule``: the canonical name of a route rule, or ``none``. Raises ``HTTPException`` (400).
+
+    ``may_list_all``: ``none`` lists every instance, for caches and monitoring. Otherwise the response decides who gets
+    requests, so the instances' own weights still apply.
+    """
     rule = default
     for name, value in query:
         if name == "rule":
             if not value.strip() or len(value) > RULE_CHARACTERS_MAX:
                 raise bad_request(f"rule: must be none, or a name of at most {RULE_CHARACTERS_MAX} characters")
             rule = canonical(value)
-    return rule
+    return OWN_WEIGHTS if rule == NO_RULE and not may_list_all else rule
 
 
 def read_tags(query: Iterable[tuple[str, str]]) -> list[str]:
@@ -122,7 +126,7 @@ def read_selection(deps: Dependencies, query: Sequence[tuple[str, str]], default
     metadata = [(key, value) for key, _, value in pairs]
     wanted = deps.layer.discovery.instance_filter(given["region"], given["zone"], metadata, given["tag"])
     healthy = None if "true" in given["all"] else True
-    rule = rule_for(given["tag"], read_rule(query, default_rule))
+    rule = rule_for(given["tag"], read_rule(query, default_rule, may_list_all=default_rule == NO_RULE))
     return Selection(tuple(services.values()) or None, wanted, healthy, tuple(given["from"]), rule)
 
 

@@ -30,12 +30,10 @@ TYPE = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
 def line(target: Endpoint) -> bytes:
     """Encode weight, locality and endpoint of one instance, separated by tabs, which encoded JSON never contains.
 
-    Instances of weight 0 are omitted, because Envoy's weights start at 1. Marking them as draining would not work:
-    when most endpoints of a service are not healthy, Envoy ignores their health status (panic mode).
+    Instances without a share must not get here: Envoy's weights start at 1, and marking them as draining would not
+    work. When most endpoints of a service are not healthy, Envoy ignores their health status (panic mode).
     """
     instance, weight = target.instance, target.weight
-    if not weight:
-        return b""
     locality = {"region": target.region, "zone": instance.zone_id or ""}
     address = {"socket_address": {"address": target.host, "port_value": target.port}}
     endpoint = {"endpoint": {"address": address}, "health_status": "HEALTHY", "load_balancing_weight": weight}

@@ -353,7 +353,8 @@ def assert_receivers(steps, has_rule):
         for view in (java, java_list, snake_service, snake_region, snake_lookup, snake_list):
             assert view(linked) - down == expected, view
         assert picked_by_the_node(linked) <= expected
-        assert picked_by_the_node(linked, "rule=none") == receivers(running.values(), stable_only=False)
+        for view in (picked_by_the_node, traefik, envoy, consul):
+            assert set(view(linked, "rule=none")) == receivers(running.values(), stable_only=False), view
         everything = {each.ip for each in running.values()}
         assert java(linked, "rule=none") == snake_service(linked, "") | down == everything
         assert len(linked.api.get("/api/discovery/prometheus").json()) == len(everything - down)

@@ -257,7 +257,7 @@ def _named_rule(request: DialectRequest) -> str:
     The default for Java clients is the canary rule, because they cannot split traffic by weight. Other clients get no
     rule by default, because they may update their caches from watches, which show all instances.
     """
-    return read_rule(request.query, NO_RULE if request.dialect.strict else CANARY)
+    return read_rule(request.query, NO_RULE if request.dialect.strict else CANARY, may_list_all=True)
 
 
 def _regions(request: ApiRequest) -> list[str]:

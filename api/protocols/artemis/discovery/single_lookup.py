@@ -23,10 +23,9 @@ from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.protocols.dialects.snake import CAMEL_NAMES, Snake
 from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES, BoundedCache
 from artemis.api.service.discovery.consistency import ReadOptions
-from artemis.api.service.discovery.routing import OWN_WEIGHTS, RoutingTable, rule_for
+from artemis.api.service.discovery.routing import RoutingTable, rule_for
 from artemis.api.service.slicing import slices
 from artemis.model import Record, canonical
-from artemis.traffic.weights import NO_RULE
 
 ROUND_ROBIN = "round-robin"
 SERVING_BYTES_MAX = 32 * 1024 * 1024
@@ -83,9 +82,7 @@ class SingleLookup:
         service = found.get(service_id)
         if service is None:
             raise Refusal("data-not-found", f"Service not found: {canonical(body.service_id)}", consistency=read.level)
-        rule = rule_for(tags, read_rule(request.query))
-        # The node chooses for the caller, so it respects a weight of 0 even if the caller wants no rule.
-        table = await self._deps.layer.router.table(service, OWN_WEIGHTS if rule == NO_RULE else rule)
+        table = await self._deps.layer.router.table(service, rule_for(tags, read_rule(request.query)))
         serving = await self._serving_in(table)
         if wanted is not None:
             # Leave out those without a share: they might be all that match, and would then be chosen.
