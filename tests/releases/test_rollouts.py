@@ -45,7 +45,9 @@ def test_a_rollout_that_the_release_has_begun_continues(comparison, tmp_path, ru
     # The state goes on in this process, where all views can be read.
     linked = LinkedNode(settings=UNLIMITED)
     state = backup.initial_state(backup.decode(saved.read_bytes())).state
-    linked.cluster.restore(snapshot.decode(b"".join(snapshot.encode(state))), 1)
+    registry = snapshot.decode(b"".join(snapshot.encode(state)))
+    linked.cluster.clock_ms += registry.clock_ms
+    linked.cluster.restore(registry, 1)
     run.post, run.is_previous_release = linked.api.post, False
     for ip, member in run.model.members.items():
         run.put(ip, member)

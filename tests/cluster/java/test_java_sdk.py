@@ -178,6 +178,7 @@ async def test_the_sdk_follows_a_canary_and_another_rule_while_groups_change_zon
     async def has_weights(**by_rule: dict[str, int]) -> None:
         async def attempt() -> None:
             found = await watcher.weights("watcher", service)
+            del found["default-route-rule"]  # the SDK adds it
             assert {
                 rule: {" ".join(sorted(ids)): each for ids, each in found[rule].items()} for rule in found
             } == by_rule
