@@ -13,7 +13,7 @@ from itertools import islice
 import msgspec
 
 from artemis.model import Instance, canonical, encode_instance
-from artemis.traffic.model import DEFAULT_GROUP, Group, GroupKey, RouteRule
+from artemis.traffic.model import DEFAULT_GROUP, Group, GroupKey, RouteRule, RuleMemory
 from artemis.traffic.weights import CANARY, Rule, WeightedGroup
 
 ACTIVE = "active"
@@ -53,7 +53,9 @@ class Route(msgspec.Struct, frozen=True, gc=False):
     strategy: str
     groups: tuple[RoutedGroup, ...]
     by_name: bool = False
-    """Whether the weights of a group apply to all its zones (``RuleMemory.by_name``)."""
+    """Whether the weights of a group apply to all its zones (``is_by_name``)."""
+    has_memory: bool = True
+    """False for a rule that has not changed since ``formats.RULE_MEMORY``."""
 
     @property
     def needs_marking(self) -> bool:
@@ -153,7 +155,7 @@ def routes_of(
     rules: Iterable[RouteRule],
     groups: Mapping[GroupKey, Group],
     logical: Iterable[Instance],
-    is_by_name: Callable[[RouteRule], bool],
+    memory_of: Callable[[RouteRule], RuleMemory | None],
 ) -> Routes:
     """Build a service's routes from its rules.
 
@@ -174,8 +176,14 @@ def routes_of(
             if (group := groups.get(link.group)) is not None and not group.deleted and is_active(group.status)
         )
         if routed:
-            routes.append(Route(rule.name, rule.strategy, routed, is_by_name(rule)))
+            memory = memory_of(rule)
+            routes.append(Route(rule.name, rule.strategy, routed, is_by_name(rule, memory), memory is not None))
     return Routes(tuple(routes), tuple(msgspec.structs.replace(instance, status="up") for instance in logical))
+
+
+def is_by_name(rule: RouteRule, memory: RuleMemory | None) -> bool:
+    """Whether the weights of a rule apply to a group in all zones. Those of the canary rule always do."""
+    return canonical(rule.name) == CANARY or (memory is not None and memory.by_name)
 
 
 def is_active(status: str) -> bool:

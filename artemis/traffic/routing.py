@@ -45,9 +45,8 @@ from artemis.traffic.model import (
     StaticMember,
 )
 from artemis.traffic.operation_log import OperationLog
-from artemis.traffic.routes import Routes, routes_of
+from artemis.traffic.routes import Routes, is_by_name, routes_of
 from artemis.traffic.table import Table, TableWithDeletions
-from artemis.traffic.weights import CANARY
 
 GroupEdit = PutGroup | DeleteGroup | PutTags | DeleteTags | PutMembers | DeleteMembers
 LinkEdit = PutLink | ReleaseLink | DeleteLink
@@ -104,13 +103,11 @@ class Routing:
         return None if row is None else row.memory
 
     def is_by_name(self, rule: RouteRule) -> bool:
-        """Whether the weights of a rule apply to a group in all zones. Those of the canary rule always do."""
-        memory = self.memory_of(rule)
-        return canonical(rule.name) == CANARY or (memory is not None and memory.by_name)
+        return is_by_name(rule, self.memory_of(rule))
 
     def routes(self, rules: Iterable[RouteRule], logical: Iterable[Instance] = ()) -> Routes:
         """The routes that these rules and logical instances of one service give."""
-        return routes_of(rules, self.groups, logical, self.is_by_name)
+        return routes_of(rules, self.groups, logical, self.memory_of)
 
     def services(self) -> list[str]:
         """Canonical ids of all services that have a row, counting groups and rules marked as deleted."""

@@ -76,7 +76,7 @@ class ZoneShares:
         """A rule by name with weights for the zones in which its groups have instances now.
 
         They total 100 or 10,000, because clients may take another total for weights that version 0.3.0 has stored, and
-        leave zones out (``weights_by_name``).
+        leave zones out (``weights_by_name``). Only a rule of an earlier release keeps its total while its zones do.
         """
         shares, stored = self.configured(), {group.key: group for group in self._rule.groups}
         total = sum(group.weight for group in stored.values())
@@ -86,7 +86,8 @@ class ZoneShares:
             key in stored and set(ids) <= set(stored[key].instance_ids) for key, ids in self._guests.items()
         )
         errors = [abs(group.weight / total - shares.get(key, 0)) for key, group in stored.items()]
-        if total in _TOTALS and is_static and shares.keys() <= stored.keys() and max(errors) < 1 / WEIGHT_MAX:
+        keeps_total = total in _TOTALS or not self._rule.has_memory
+        if keeps_total and is_static and shares.keys() <= stored.keys() and max(errors) < 1 / WEIGHT_MAX:
             weights = {key: group.weight for key, group in stored.items() if group.weight}
         else:
             # A group may have no instances in a zone, but static members that register later. It needs a weight there,

@@ -36,4 +36,4 @@ for (const end = Date.now() + 15_000; Date.now() < end; await sleep(200)) {
   if ((await send("unregister")) === 200) break;
   nodes.push(nodes.shift()!);
 }
-await sleep(3_000); // callers learn that the instance is gone; stop its server after this
+await sleep(5_000); // callers learn that the instance is gone; stop its server after this

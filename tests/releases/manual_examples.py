@@ -53,6 +53,11 @@ OWN_NODE_MIN = 8
 """A page with this many examples gets a node of its own. The others share one, because each start takes a second."""
 PREPARATIONS = {
     "docs/reference/commands.md": ["artemis token create shop --right operate", "artemis team set shop --keys shop/"],
+    # The page replaces the instances of these groups.
+    "docs/canary.md": [
+        f"artemis register orders {group}-1 --url http://127.0.10.1:{port}/ --zone z1 --group {group}"
+        for port, group in enumerate(("blue", "green"), 9001)
+    ],
     "docs/deploying.md": ["artemis primary enable scheduler"],
 }
 """What a page assumes, and others create themselves."""
@@ -94,7 +99,9 @@ def populate(node):
     for service, hosts in INSTANCES.items():
         for name, host in hosts.items():
             ip = f"127.0.10.{host}"
-            writer.register(instance(service, name, ip=ip, url=f"http://{ip}:9000/", group_id=GROUPS.get(name)))
+            fields = {"ip": ip, "url": f"http://{ip}:9000/", "group_id": GROUPS.get(name)}
+            # Without a region, as ``artemis register`` has none. Otherwise 0.10.0 would keep both under one id.
+            writer.register(instance(service, name, region_id="", **fields))
     with ArtemisClient([node.url], token=node.token) as client:
         for name in "orders/limit", "orders/password", "pay/limit", "pay/password":
             client.keys.put(f"config/{name}", "first")

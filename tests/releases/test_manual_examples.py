@@ -16,6 +16,11 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.needs("curl")]
 RELEASE = previous_release()
 CHANGED = {"artemis snapshot inspect artemis.backup": "cannot read the backups of a finalized upgrade"}
 """The examples whose result this version changes on purpose, each with some words of its upgrade step."""
+CHANGED_OUTPUT = {
+    r'(?<=weight = \d), zone_id = "z1"': "`artemis export` omits their zones",
+    r"(zone=\w*/|group=)(?=next )": "such a pull-out has `all_zones` and no `zone_id`",
+}
+"""As ``CHANGED``, for patterns in the output of any example. They are removed before the comparison."""
 VOLATILE = re.compile(
     r"artemis_[\w-]+|\b[0-9a-f]{12,}\b|\d+(?= bytes)"  # secrets, ids, and the size of a backup
     r"|\d{4}-\d\d-\d\d([T ][\d:.]+Z?)?|\b(\d+(\.\d+)? ?(ms|[smhd]))+\b|(?<=_ms: )\d+"  # times and durations
@@ -39,7 +44,7 @@ def facts(results):
         if result.line in CHANGED:
             continue
         label = f"{number} {result.line}"
-        masked = VOLATILE.sub("…", result.stdout)
+        masked = VOLATILE.sub("…", re.sub("|".join(CHANGED_OUTPUT), "", result.stdout))
         lines = {f"output {label}: {' '.join(line.split())}" for line in masked.splitlines()}
         found |= {f"exit {label}: {result.code}", *(surface.json_facts(label, result.stdout) or lines)}
     return found
@@ -63,3 +68,4 @@ def test_each_changed_example_has_an_upgrade_step():
     examples = {line for lines in pages().values() for line in lines}
     assert len(examples) > 100
     assert {line for line, step in CHANGED.items() if line not in examples or step not in unreleased} == set()
+    assert [step for step in CHANGED_OUTPUT.values() if step not in unreleased] == []

@@ -48,7 +48,9 @@ def _failover(node: ReplicatedRegistry, service_id: str, policy: Policy) -> Iter
     if policy.min_up is None:
         cause = "its policy always uses it"
     else:
-        cause = "no own instance is up" if policy.min_up == 1 else f"fewer than {policy.min_up} own instances are up"
+        cause = f"fewer than {policy.min_up} own instances are up and have a weight"
+        if policy.min_up == 1:
+            cause = "no own instance is up and has a weight"
     for use in node.registry.failover.in_use.get(service_id, ()):
         if use.unneeded_since_ms is None:
             yield Finding("failover", f"The service has failed over to {use.region}, because {cause}.")

@@ -60,7 +60,8 @@ def refuse_one_zone(registry: Registry, target: Target, operation: str | None = 
         command = shlex.join(("artemis", "bring-back", target.service_id, "--group", target.name))
         raise Rejected(
             f"The group {shown(target.name)} of {shown(target.service_id)} is pulled out in all zones at once, so zone"
-            f" {shown(target.zone_id)} cannot return alone. To bring back all its zones, run: {command}"
+            f" {shown(target.zone_id)} cannot return alone. To bring back all its zones, run with 0.11.0 or later:"
+            f" {command}"
         )
 
 

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from msgspec.structs import replace
 
 from artemis import formats
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer
 from artemis.api.service.traffic.rollbacks import Rollbacks
 from artemis.api.service.traffic.rule_history import replay_memories
 from artemis.api.service.traffic.rule_weights import Split, nonzero, released_weights, staged_weights, weights_of_names
@@ -31,7 +32,10 @@ async def memories_of(registry: Registry, rules: Iterable[RouteRule]) -> dict[Sc
 
 
 async def memory_edits(registry: Registry, edits: Sequence[Edit], by: Author, *, by_name: bool) -> list[Edit]:
-    """The edits that update the memory of each rule that ``edits`` change. ``by_name``: how their weights apply."""
+    """The edits that update the memory of each rule that ``edits`` change.
+
+    ``by_name``: how the weights that they write apply. A release keeps that of the staged weights.
+    """
     if registry.log_format < formats.RULE_MEMORY:
         return []
     old = registry.traffic.routing
@@ -40,12 +44,14 @@ async def memory_edits(registry: Registry, edits: Sequence[Edit], by: Author, *,
         if isinstance(edit, RuleEdit) and isinstance(key := row_key_of(edit), ScopedName):
             by_rule.setdefault(key, []).append(edit)
     before = {key: rule for key in by_rule if (rule := old.rules.get(key)) is not None and not rule.deleted}
-    new = _edited_copy(old, edits)
     memories = await memories_of(registry, before.values())
+    new = await _edited_copy(old, edits if by_rule else ())
 
     rollbacks = [edit for edit in edits if isinstance(edit, Begin | End) and edit.operation == ROLLBACK]
     updates: list[Edit] = []
+    slicer = Slicer(HEAVY_BATCH_SIZE)
     for key, own in by_rule.items():
+        await slicer.spend(len(own))
         rule = new.rules.get(key)
         if rule is None or rule.deleted:
             continue
@@ -53,7 +59,7 @@ async def memory_edits(registry: Registry, edits: Sequence[Edit], by: Author, *,
         if key in before:
             memory = _after_staging(memories[key], rule, own, registry, by_name=is_by_name)
             if by.is_java or by.operation != STAGE:
-                memory = _after_release(memory, before[key], rule, [*own, *rollbacks], by_name=is_by_name)
+                memory = _after_release(memory, before[key], rule, [*own, *rollbacks])
         elif by.is_java:
             continue  # a new rule by zone has nothing to remember
         else:
@@ -63,9 +69,9 @@ async def memory_edits(registry: Registry, edits: Sequence[Edit], by: Author, *,
     return updates
 
 
-def _edited_copy(routing: Routing, edits: Iterable[Edit]) -> Routing:
+async def _edited_copy(routing: Routing, edits: Iterable[Edit]) -> Routing:
     """The rules and groups that ``edits`` name, as they are afterwards."""
-    copy = Routing(OperationLog(), routing.next_ids)
+    copy, slicer = Routing(OperationLog(), routing.next_ids), Slicer(HEAVY_BATCH_SIZE)
     for edit in edits:
         if not isinstance(edit, GroupEdit | RuleEdit):
             continue
@@ -76,6 +82,7 @@ def _edited_copy(routing: Routing, edits: Iterable[Edit]) -> Routing:
         if isinstance(group, GroupKey) and group in routing.groups and group not in copy.groups:
             copy.groups.put(group, routing.groups[group])
         copy.edit(edit, Author())
+        await slicer.spend()
     return copy
 
 
@@ -94,13 +101,11 @@ def _after_staging(
     return replace(memory, staged_by_name=by_name, staged_returns=returns)
 
 
-def _after_release(
-    memory: RuleMemory, before: RouteRule, after: RouteRule, edits: Sequence[Edit], *, by_name: bool
-) -> RuleMemory:
+def _after_release(memory: RuleMemory, before: RouteRule, after: RouteRule, edits: Sequence[Edit]) -> RuleMemory:
     """Note the change of the released weights, if ``edits`` make one."""
     was = Split(released_weights(before), memory.by_name)
     has_released = any(isinstance(edit, ReleaseLink) for edit in edits)
-    now = Split(released_weights(after), by_name if has_released else memory.by_name)
+    now = Split(released_weights(after), memory.staged_by_name if has_released else memory.by_name)
     began = {canonical(edit.target.name).strip() for edit in edits if isinstance(edit, Begin)}
     ended = {canonical(edit.target.name).strip() for edit in edits if isinstance(edit, End)}
     if now.is_same_as(was):

@@ -45,7 +45,7 @@ from artemis.traffic.edits import Begin, Edit, End
 from artemis.traffic.model import GroupKey, RouteRule, RuleMemory
 from artemis.traffic.routes import WEIGHT_MAX
 from artemis.traffic.routing import key_of_rule
-from artemis.traffic.weights import CANARY, WeightedGroup, weights_by_name
+from artemis.traffic.weights import CANARY, WeightedGroup, group_name, weights_by_name
 from artemis.traffic.zone_shares import round_weights
 
 
@@ -96,12 +96,16 @@ class Planner:
         self.registered = Counter[GroupKey]()
         self._available = Counter[GroupKey]()
         self._serving = set[GroupKey]()
+        self._imported = set[str]()
+        """The groups that have instances through a failover."""
+        self._can_fail_over = bool(registry.failover.offering_regions(self._service_id))
 
     async def count(self, instances: Sequence[Availability]) -> None:
         """Count the instances of each group. Call this first."""
         async for chunk in slices(instances, MEDIUM_BATCH_SIZE):
             for each in chunk:
                 if each.is_failover:
+                    self._imported.add(group_name(each.instance))
                     continue
                 group = group_of(each)
                 key = GroupKey(group.service_id, group.region_id, group.zone_id, group.name)
@@ -164,7 +168,7 @@ class Planner:
         """The weights that give one group a share. Raises ``Rejected`` if no other group can take the rest."""
         name, by_name = self._name_of(wanted.group_id), self._may_be_by_name
         weighted = self._current_by_name(name)
-        running = {key.name.strip() for key in self.registered}
+        running = self._running_names()
         others = Counter({each: weight for each, weight in weighted.items() if each.strip() in running})
         others = others or self._successors(name) or weighted
         if not others and wanted.percent < 100:
@@ -189,13 +193,15 @@ class Planner:
         return _split_of(exact | excluded, by_name=True) if exact else split
 
     def require_other_serving(self, keys: Sequence[GroupKey], returning: Container[str] = ()) -> None:
-        """Raise ``Rejected`` unless an instance would serve after the rollback of the groups of ``keys``.
+        """Raise ``Rejected`` unless an instance of any region would serve after the rollback of some groups.
 
         ``returning``: the groups whose rollback ends in the same change.
         """
+        if not keys or self._can_fail_over:
+            return
         names = {key.name for key in keys}
         others = (key for key in self._serving if key.name not in names)
-        if names and not any(key.name.strip() in returning or not self.rollbacks.excludes(key) for key in others):
+        if not any(key.name.strip() in returning or not self.rollbacks.excludes(key) for key in others):
             raise self._nothing_takes_the_rest(keys[0].name)
 
     def unknown_group(self, wanted: Sequence[GroupWeight] | CanaryShare, split: Split) -> tuple[str, str] | None:
@@ -203,7 +209,7 @@ class Planner:
 
         A group is unknown if it has no instance and never had a share.
         """
-        running = {key.name.strip() for key in self.registered}
+        running = self._running_names()
         if not running:
             return None
         known = running | {*self.current.names, *self.memory.last_shares}
@@ -233,6 +239,9 @@ class Planner:
         edited = {canonical(edit.target.name).strip() for edit in edits if isinstance(edit, Begin | End)}
         names = self.rollbacks.names - edited - set(split.names)
         return edits + self.rollbacks.extend(names, self.registered, ITEMS_MAX - len(edits))
+
+    def _running_names(self) -> set[str]:
+        return {key.name.strip() for key in self.registered} | self._imported
 
     def _name_of(self, group_id: str) -> str:
         return next((key.name for key in self.groups_named(group_id)), canonical(group_id))

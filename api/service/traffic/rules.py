@@ -335,8 +335,8 @@ class RuleService:
         edits = bounded_edits(plan.edits)
         self._traffic.check_strict(call, intent, plan.warnings)
         key, registry = ScopedName(canonical(service_id), canonical(name)), self._node.registry
-        memories = await memory_edits(registry, edits, intent.by, by_name=plan.by_name)
         old = _copy_of(registry.traffic.routing, key)
+        memories = await memory_edits(registry, edits, intent.by, by_name=plan.by_name)
         before = await self._instances(service_id)
         if intent.dry_run:
             new = _copy_of(self._node.registry.traffic.routing, key)

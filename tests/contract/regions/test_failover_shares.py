@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from artemis import formats, snapshot
 from artemis.catalog.services import is_weightless
 from artemis.regions.commands import MarkImported, RemoteMark
+from tests.support.canary_views import a_records
 from tests.support.examples import examples
 from tests.support.linked_node import LinkedNode, at
 from tests.support.linked_regions import World
@@ -188,3 +189,24 @@ def test_the_new_format_revises_decisions_and_removes_the_tag_of_another_primary
     assert tagged("pg") == {"10.1.0.1", "10.2.0.1"}
     assert tagged("primary", "db?dc=eu") == {"10.2.0.1"}
     assert_restores(linked.node.registry)
+
+
+@pytest.mark.parametrize("min_up", [1, 2])
+def test_a_canary_is_changed_and_rolled_back_while_only_another_region_has_the_stable_release(min_up):
+    linked = LinkedNode("eu")
+    stable = at("lab", "orders", 1, group_id="v1")
+    linked.add(stable, at("lab", "orders", 2, group_id="v2"), at("eu", "orders", 3, group_id="v1"))
+
+    def change(path, **fields):
+        body = {"service_id": "orders", "rule": "canary", "by": "ann", "reason": "a test", **fields}
+        return linked.api.post(f"/api/rules/{path}", body).json()["summary"]
+
+    change("set", canary={"group_id": "v2", "percent": 10})
+    linked.policy("orders", "eu", min_up=min_up)
+    linked.remove(stable)
+    if min_up == 2:  # it has failed over, so v1 has an instance and keeps its part
+        linked.add(at("lab", "orders", 4, group_id="v3"))
+        assert change("set", canary={"group_id": "v2", "percent": 20}) == "v1 90% -> 80%, v2 10% -> 20%"
+    change("rollback", group_id="v2")
+    linked.wait(0)
+    assert a_records(linked) == {"10.2.0.3"}

@@ -255,3 +255,7 @@ def test_wait_counts_the_copies_of_a_failover_but_the_minimum_does_not(monkeypat
     site.policy("web", "eu", min_up=2)
     site.run("wait web --count 2")
     site.refused("pull-out web db-1 --reason r --min-available 1", code=1)
+
+
+def test_an_empty_zone_option_does_not_drain_a_group_everywhere(canary):
+    assert "Nothing was changed" in canary.run("pull-out web --group next --zone= --reason r", code=2)

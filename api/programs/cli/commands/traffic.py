@@ -169,7 +169,7 @@ def _target(params: Row) -> tuple[str, dict[str, Any]]:
             allow_long_requests()
             return "zone", {"all_services": True, "zone_id": zone}
         case True, False, False, _, True:
-            where = {"zone_id": zone} if zone else {"all_zones": True}
+            where = {"all_zones": True} if zone is None else {"zone_id": zone}
             return "group", {"service_id": service, "group_id": group, **where}
         case _:
             raise click.UsageError(

@@ -255,7 +255,7 @@ def test_why_and_the_status_report_name_failover_and_stale_links(world):
     assert why("orders@ap") == "The region 'ap' is not imported; the imports are eu."
     assert why("orders") == "It has instances in eu, but no failover policy lists them under this name."
     us.failover("orders", "eu")
-    assert why("orders") == "The service has failed over to eu, because no own instance is up."
+    assert why("orders") == "The service has failed over to eu, because no own instance is up and has a weight."
     us.register(DB2)
     assert why("orders") == "The service no longer needs eu, which leaves it in 30 s."
     us.unregister(DB2)
