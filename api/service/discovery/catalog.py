@@ -10,6 +10,7 @@ from collections.abc import Collection, Hashable, Mapping, Sequence
 from typing import NamedTuple
 
 from artemis.api.service.discovery.imports import service_ids_of
+from artemis.api.service.discovery.zone_reloads import with_zone_reloads
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import slices
 from artemis.catalog.services import ServiceView, Version
@@ -150,7 +151,7 @@ class CatalogReads:
                     result.append(change)
                 if is_affected:
                     result.append(RoutesChange(change.revision, change.service_id, change.clock_ms, at_ms=change.at_ms))
-        return result
+        return with_zone_reloads(self._node.registry, result)
 
     def changes_since(self, revision: int, sources: Sources) -> Sequence[Change] | Compacted:
         """The changes after ``revision``, in order, including those of hidden instances."""

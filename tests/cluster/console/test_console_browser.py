@@ -150,7 +150,7 @@ def test_a_canary_is_set_raised_and_rolled_back(refused: Page, here: str, servic
     expect(page.locator(".done")).to_contain_text("Rolled back.")
     assert look_up(here, service) == ["stable/1"]
     page.get_by_role("row", name="next/1").get_by_role("link", name="Why?").click()
-    expect(page.locator(".reasons")).to_contain_text("Its group 'next' was pulled out by ann")
+    expect(page.locator(".reasons")).to_contain_text("Its group 'next', in all zones, was pulled out by ann")
 
 
 def test_an_instance_is_handled_on_its_page(page: Page, here: str, service: str) -> None:

@@ -157,7 +157,8 @@ class Builder:
         self._register([("retired", "a", "10.3.0.1")])
         record.ruled = {f"s{n}" for n in range(scale.rules)}
         groups = [{"group_id": name, "zone_id": "z1", "weight": 1} for name in "abc"]
-        rules = [{"service_id": each, "rule": "colors", "groups": groups, **BY} for each in (*record.ruled, "retired")]
+        rule = {"rule": "colors", "groups": groups, "force": True, **BY}  # only the first group has instances
+        rules = [{"service_id": each, **rule} for each in (*record.ruled, "retired")]
         self.post_all("rules/set", rules)
         self.post("rules/delete", service_id="retired", rule="colors", **BY)
         retired = {"region_id": REGION, "service_id": "retired", "instance_id": "a"}

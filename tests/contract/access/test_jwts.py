@@ -242,7 +242,7 @@ GRANTS = st.fixed_dictionaries(
 
 def allowed(site, secret):
     """The requests that succeed, of some that need a permission together with a service or a lock."""
-    author = {"by": "x", "reason": "y", "dry_run": True}
+    author = {"by": "x", "reason": "y", "dry_run": True, "strict": False}
     requests = {
         "drain": ("pull-out", {"instance": {"service_id": "a", "instance_id": "a"}, **author}),
         "machine": ("pull-out", {"machine": {"ip": "10.0.0.1"}, **author}),

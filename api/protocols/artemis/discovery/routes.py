@@ -28,7 +28,6 @@ from artemis.api.protocols.dialects.bodies import read_lookup, read_query, read_
 from artemis.api.protocols.dialects.parsing import DialectRequest, parse_scope, select_dialect
 from artemis.api.service.discovery.consistency import ReadOptions, ReadResult
 from artemis.api.service.discovery.routing import rule_for
-from artemis.api.service.discovery.zone_reloads import with_zone_reloads
 from artemis.api.service.slicing import BATCH_BYTES, LIGHT_BATCH_SIZE, Slicer, slices
 from artemis.api.service.work import HOLD_STEP_BYTES, hold
 from artemis.catalog.services import ServiceView
@@ -214,7 +213,6 @@ class DiscoveryRoutes:
             raise Refusal("data-not-found", NO_DELTA, consistency=read.level, headers=headers)
         if _named_rule(request) != NO_RULE:
             changes = await self._deps.layer.catalog.with_share_reloads(changes)
-            changes = with_zone_reloads(self._deps.node.registry, changes)
         delta = await self._by_service(request.dialect, changes)
         return read_response(read, request.dialect.encode_delta(delta, read.revision))
 
