@@ -29,6 +29,8 @@ class ZoneShares:
         self._rule = rule
         self._split = TrafficSplit(rule.weighted)
         self._linked = {f"/{group.key.path}": group.key for group in rule.groups}
+        self._groups_at: dict[tuple[str | None, str | None, str | None, str], tuple[GroupKey, bool]] = {}
+        """The results of ``_group``, which the instances of a group in a zone share."""
         self._classes = Counter[tuple[GroupKey, str, int]]()
         """Number of instances by group, ``TrafficSplit`` pool and instance weight."""
         self._guests: dict[GroupKey, list[str]] = {}
@@ -38,15 +40,21 @@ class ZoneShares:
         """Count a serving instance, and return its groups. The list is empty if the rule does not cover it."""
         weight, keys = own_weight(instance), []
         for pool in self._split.add(instance, weight, is_failover=is_failover):
-            key = self._linked.get(pool)
-            if key is None:  # the pool is a group name of a rule by name
-                region_id, zone_id = canonical(instance.region_id), canonical(instance.zone_id)
-                key = GroupKey(canonical(instance.service_id), region_id, zone_id, pool)
-                if pool != group_name(instance) and len(guests := self._guests.setdefault(key, [])) < MEMBERS_MAX:
-                    guests.append(instance.instance_id)
+            place = instance.region_id, instance.zone_id, instance.group_id, pool
+            key, is_guest = self._groups_at.get(place) or self._groups_at.setdefault(place, self._group(instance, pool))
+            if is_guest and len(guests := self._guests.setdefault(key, [])) < MEMBERS_MAX:
+                guests.append(instance.instance_id)
             self._classes[key, pool, weight] += 1
             keys.append(key)
         return keys
+
+    def _group(self, instance: Instance, pool: str) -> tuple[GroupKey, bool]:
+        """The group in which an instance counts towards a pool, and whether it has registered with another name."""
+        if pool in self._linked:
+            return self._linked[pool], False
+        # The pool is a group name of a rule by name.
+        key = GroupKey(canonical(instance.service_id), canonical(instance.region_id), canonical(instance.zone_id), pool)
+        return key, pool != group_name(instance)
 
     def shares(self) -> dict[GroupKey, float]:
         """The share of each group that has instances. A rule by name also covers zones that it does not list."""
