@@ -43,7 +43,8 @@ def test_both_count_the_addresses_that_get_calls(monkeypatch, capsys, placed, ru
     site = Site(monkeypatch, capsys)
     site.post("registry/register", instances=[member(f"i{number}", **each) for number, each in enumerate(placed)])
     if rule is not None:
-        site.run(f"rule set orders canary {' '.join(f'{name}={weight}' for name, weight in rule.items())} --reason r")
+        weights = " ".join(f"{name}={weight}" for name, weight in rule.items())
+        site.run(f"rule set orders canary {weights} --reason r --force")
     called = called_instances(site)
     if count := len(addresses(called.values())):
         assert site.run(f"wait orders --count {count}").startswith(f"{count} instance")
