@@ -201,13 +201,13 @@ class RegionRoutes:
         created = CreatedExport(name=canonical(body.name), services=services, region=self._regions.own_name)
         call = write_context(self._deps, request)
         literal = allows_literals(body.literal, body.force)
-        created.unmatched = await self._regions.unmatched(services) or None
         if body.update:
             former = await self._regions.update_export(call, body.name, services, literal=literal)
         else:
             made = await self._regions.export(call, body.name, services, body.urls, force=body.force, literal=literal)
             former = made.former_prefixes
             created.urls, created.token, created.replaced = list(made.urls), made.secret, made.replaced
+        created.unmatched = await self._regions.unmatched(services) or None  # after the write, which ends any lag
         if former is not None and (added := await self._regions.widening(former, services)):
             created.widened = Widened(list(former), added.prefixes, added.services, added.service_count)
         return respond(self._deps.node, request, to_fields(created))
