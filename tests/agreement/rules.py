@@ -227,8 +227,9 @@ def canary_weights(region, service, group, percent):
     excluded = {group} | {target[-1] for target in region.rollbacks if target[1] == service}
     running = Counter(row.instance.group for row in region.own(service) if row.instance.group not in excluded)
     weighted = {name: weight for name, weight in weights.items() if weight and name not in excluded}
-    others = {name: weight for name, weight in weighted.items() if name in running}
-    if not others and len(running) > 1 and percent < 100:
+    listed = {row.instance.group for row in region.table(service)}  # also through a failover
+    others = {name: weight for name, weight in weighted.items() if name in listed}
+    if not others and len(running) > 1:
         is_all_available = all(row.state in AVAILABLE for row in region.own(service))
         if weights or not is_all_available:
             return None

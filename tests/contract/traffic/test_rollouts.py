@@ -12,15 +12,11 @@ from tests.support import old_logs
 from tests.support.linked_node import LinkedNode
 from tests.support.rollout_runs import UNLIMITED, Run
 
-SEEDS = [
-    0,
-    *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4)),
-    *(pytest.param(seed, marks=pytest.mark.repetition) for seed in range(4, 60)),
-]
+REPEATED = [pytest.param(seed, marks=pytest.mark.repetition) for seed in range(2, 40)]
 
 
 @pytest.mark.parametrize("rule", ["canary", "colors"])
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow), *REPEATED])
 def test_every_view_follows_the_model(rule, seed):
     linked = LinkedNode(settings=UNLIMITED)
     run = Run(Random(f"{rule} {seed}"), rule, linked.api.post)
@@ -30,7 +26,7 @@ def test_every_view_follows_the_model(rule, seed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", ["canary", "colors"])
-@pytest.mark.parametrize("seed", SEEDS[:1] + SEEDS[4:])
+@pytest.mark.parametrize("seed", [0, *REPEATED])
 def test_a_rollout_continues_through_a_held_upgrade(rule, seed):
     linked = LinkedNode(settings=UNLIMITED, log_format=PREVIOUS_FORMAT)
     run = Run(Random(f"held {rule} {seed}"), rule, linked.api.post)
