@@ -30,6 +30,8 @@ class Run:
         self.chance, self.rule, self.post = chance, rule, post
         self.model, self.steps = Model(), []
         self.is_previous_release = False
+        self.groups = GROUPS[:3]
+        """Those that run from the start. Until ``play``, a rule may be by zone, whose last resort is another."""
 
     def begin(self):
         for number, (group, zone) in enumerate((("v1", "a"), ("v1", "b"), ("v2", "a"), ("v3", "c")), 1):
@@ -63,7 +65,7 @@ class Run:
     def change_rule(self):
         """Make a random change. Returns its verb if the node has accepted it."""
         verb = self.chance.choice(["set", "set", "stage", "release", "promote", "rollback", "undo"])
-        groups = GROUPS[:3] if self.is_previous_release else GROUPS
+        groups = self.groups
         arguments = [] if verb in ("release", "undo") else [self.chance.choice(groups)]
         arguments += [self.chance.choice([0, 10, 50, 80, 100])] if verb in ("set", "stage") else []
         return verb if self.change(verb, *arguments) else None
@@ -95,6 +97,7 @@ class Run:
             self.check(linked)
 
     def play(self, linked, step_count):
+        self.groups = GROUPS
         for _ in range(step_count):
             kind = self.chance.random()
             if kind < 0.05:

@@ -13,7 +13,7 @@ the log in the middle of a request: half of "stable 90, next 10" would give the 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from artemis.api.service.slicing import slices
 from artemis.api.service.traffic.rollbacks import Rollbacks
@@ -110,6 +110,8 @@ class _Release:
     """One request that has released weights of the rule. Compared by identity: two requests may have equal authors."""
 
     by: Author
+    rolled_back: set[str] = field(default_factory=set)
+    """The groups whose rollback it has begun."""
 
 
 class _Replay:
@@ -133,7 +135,6 @@ class _Replay:
         self._newest: _Release | None = None
         self._last_change: _Release | None = None
         """The first release after the last one that left other weights than the current ones."""
-        self._rollback_began_in: dict[str, _Release | None] = {}
         self._rollback_ended_in: dict[str, _Release | None] = {}
         """By group, the release that last ended its rollback. None if a request without one for this rule did."""
 
@@ -174,7 +175,8 @@ class _Replay:
         if row.complete:
             self._rollback_ended_in[name] = release
         else:
-            self._rollback_began_in[name] = release
+            if release is not None:
+                release.rolled_back.add(name)
             self._staged_since_rollback.discard(name)
 
     def _close(self, release: _Release) -> None:
@@ -195,8 +197,8 @@ class _Replay:
         change, withdrawn, resumed = self._last_change, list[str](), list[str]()
         if change is not None:
             resumed = [name for name, release in self._rollback_ended_in.items() if release is change]
-        if change is not None and change.by.operation == ROLLBACK:
-            withdrawn = [name for name, release in self._rollback_began_in.items() if release is self._newest]
+        if change is not None and self._newest is not None:
+            withdrawn = list(change.rolled_back & self._newest.rolled_back)
         by_name, began_ms = self._current.by_name, Rollbacks(registry, self._rule.service_id).began_ms
         return RuleMemory(
             by_name=by_name,
