@@ -104,7 +104,7 @@ class Failover(Part):
         self._census = state.part(HealthChecks).census
         self._reserved = state.reserved
         self._log_format = state.log_format
-        """That of the last log entry, for the queries."""
+        """Log format of the last applied entry. Stored here because ``needed_regions`` is called without the state."""
         self.policies: dict[str, Policy] = {}
         """By canonical service id or ``ALL_SERVICES``, the oldest first. Read only."""
         self.policies_digest = 0

@@ -27,7 +27,7 @@ ROLLBACK = "rollback"
 STAGE = "stage"
 """The label in the operation log of a request that only stages weights."""
 RELEASE = "release"
-"""The label of a request that only releases them."""
+"""The label in the operation log of a request that only releases staged weights."""
 
 
 class Target(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=1):
@@ -39,7 +39,7 @@ class Target(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     - ``zone``: all instances of a service in one zone of a region. Since format 6, of all services if
       ``service_id`` is empty.
     - ``group``: the instances of a service in one zone whose ``group_id`` is ``name``.
-    - ``whole-group``: the same in all zones, also those in which the group starts later. Since format 14.
+    - ``whole-group``: the instances of a service in any zone whose ``group_id`` is ``name``. Since format 14.
     """
 
     kind: TargetKind
@@ -230,7 +230,7 @@ class RuleMemory(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_
     by_name: bool = False
     """Whether the weights of a group add up, and apply wherever it runs. Otherwise each zone has its own."""
     staged_by_name: bool = False
-    """The same for the staged weights."""
+    """Whether the staged weights will apply by name once they are released."""
     previous: tuple[tuple[GroupKey, int], ...] = ()
     """The weights before the last change, for all zones of the groups that had a share. Empty if there were none."""
     previous_by_name: bool = False

@@ -180,9 +180,9 @@ class Planner:
         return _split_of(exact, by_name=by_name)
 
     def in_current_zones(self, split: Split) -> Split:
-        """The same shares, with a weight for each zone that their groups have now.
+        """Divide each group's share in ``split`` among the zones in which the group runs now.
 
-        Otherwise writing them would set the other zones to 0, which excludes these from a rule by name.
+        Writing the old weights would set any new zone to 0, which excludes it from a rule by name.
         """
         if not split.by_name:
             return split

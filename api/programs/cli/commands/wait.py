@@ -59,7 +59,8 @@ def wait(service: str, count: int, group: str | None) -> None:
                 except Unavailable as exc:
                     cause = exc.message
         while True:
-            up, pause_s = None if view.stale else _count(view, group), POLL_S
+            up = None if view.stale else _count(view, group)
+            pause_s = POLL_S
             if up is not None and (up >= count or group is not None):
                 # A view does not tell which instances are held, and lacks those of a rolled-back group.
                 try:

@@ -235,6 +235,16 @@ def test_undoing_does_not_end_a_rollback_after_another_request_for_weights() -> 
     assert (orders.shares(), orders.pull_outs()) == ({"v1": 100}, {"v2@*"})
 
 
+def test_undoing_does_not_roll_the_last_serving_group_back_again() -> None:
+    orders = Orders(v1="a", v2="a")
+    orders.do("set v2 10", "rollback v2", "set v2 10")
+    orders.stop("v1")
+    assert "no serving instances outside group 'v2'" in orders.refusal("undo")
+    orders.start("v1", "a")
+    orders.do("undo")
+    assert orders.listed() == {"v1"}
+
+
 # A group in all zones
 
 

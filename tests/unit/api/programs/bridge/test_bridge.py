@@ -199,6 +199,16 @@ async def test_what_is_down_drained_or_without_a_share_gets_no_traffic_on_the_ot
 
 @pytest.mark.slow
 @bridged(*BOTH)
+async def test_the_old_registry_loses_an_instance_whose_weight_becomes_0(world):
+    await pair(world)
+    await world.start("web", "idle", 3)
+    await world.agree(PAIR | {"web/idle": 3})
+    await world.start("web", "idle", 3, metadata={"weight": "0"})
+    await until_async(lambda: "web/idle" not in world.old.listed())
+
+
+@pytest.mark.slow
+@bridged(*BOTH)
 async def test_an_instance_that_leaves_while_hidden_can_move_back(world):
     await pair(world)
     await world.start("web", "new", 2, metadata={"artemis.check": "tcp"})
