@@ -68,7 +68,7 @@ def nodes(directory: Path, sources: Sequence[Path], *options: str) -> Iterator[N
         stack.callback(reaper.close)
         for source in sources:
             made = source.with_name(f"made-{source.stem}.toml")
-            assert tools.main(["convert-config", str(source), str(made), *options]) == 0
+            assert tools.main(["convert-config", str(source), str(made), "--access", "warn", *options]) == 0
             command = [*node_command(), "--config", str(made), "--data-dir", str(directory / source.stem)]
             process = NodeProcess(source.stem, command, directory / f"{source.stem}.log", {})
             process.start(reaper)

@@ -26,6 +26,11 @@ _PATH = click.Path(path_type=Path)
 @click.argument("target", metavar="OUTPUT", type=FILE_OR_DASH)
 @repeatable_option("--also", type=_PATH, help="Another .properties file of the same server.")
 @click.option("--advertise", metavar="URL", help="URL at which clients reach this node.")
+@click.option(
+    "--access",
+    type=click.Choice(("enforce", "warn")),
+    help="Whether clients need tokens. Required unless the node listens on loopback.",
+)
 @click.option("--secret-file", metavar="PATH", help="File with the secret all members share.")
 @click.option(
     "--raft-port-offset", type=int, metavar="N", help="Added to each member's HTTP port to get its Raft port."
@@ -36,6 +41,7 @@ def convert_config(
     target: str,
     also: tuple[Path, ...],
     advertise: str | None,
+    access: str | None,
     secret_file: str | None,
     raft_port_offset: int | None,
     force: bool,
@@ -45,7 +51,7 @@ def convert_config(
     INPUT is a .properties file of a Java server or a .toml file of the Rust server. A Java server has two files:
     application.properties and --also artemis.properties. With - as OUTPUT, the settings go to standard output.
 
-    Example: artemis convert-config application.properties member.toml --also artemis.properties
+    Example: artemis convert-config application.properties member.toml --also artemis.properties --access enforce
     """
     require_extra("server", "convert-config")
     # Imported here because they load the settings table, which would slow down every other command.
@@ -72,7 +78,7 @@ def convert_config(
             convert_java(draft, keys, url, raft_port_offset)
         else:
             raise ConvertError(f"{source}: must end in .properties (Java server) or .toml (Rust server)")
-        text = draft.finish(secret_file)
+        text = draft.finish(secret_file, access)
         if target != STANDARD and Path(target).exists() and any(path.samefile(target) for path in (source, *also)):
             raise ConvertError(f"{target}: is the INPUT")
         with click.open_file(target, "w" if force else "x", encoding="utf-8") as file:

@@ -89,7 +89,7 @@ class Draft:
                 "raft_listen", self.settings["listen"].value.with_port(own.address.port + raft_port_offset), origin
             )
 
-    def finish(self, secret_file: str | None) -> str:
+    def finish(self, secret_file: str | None, access: str | None) -> str:
         """Return the text of the file. Raises ``ConvertError`` if the settings conflict."""
         listens = [self.settings[key].value for key in ("listen", "raft_listen") if key in self.settings]
         lines = [f"# Generated from {self.source} by artemis convert-config."]
@@ -98,8 +98,8 @@ class Draft:
         elif not all(address.is_loopback for address in listens):
             lines.append(SECRET_LINE)
             self.remarks.append(SECRET_REMARK)
-        if not self.settings["listen"].value.is_loopback:
-            self.set("access", "warn", "the Java and Rust servers required no tokens")
+        if access is not None:
+            self.set("access", access, "--access")
         given = {
             key: ExplicitValue(line.value, f"{self.source}: {line.origin} makes {key}", quote(format_value(line.value)))
             for key, line in self.settings.items()
@@ -109,6 +109,11 @@ class Draft:
             complete({"insecure": ExplicitValue(True, "", ""), **given})
         except ConfigError as exc:
             raise ConvertError(str(exc)) from exc
+        if access is None and not self.settings["listen"].value.is_loopback:
+            raise ConvertError(
+                f"{self.source}: other machines can reach this node, so choose --access enforce, which requires tokens,"
+                " or --access warn, which lets anyone read and change everything, as the Java and Rust servers do"
+            )
         tables = {key: line for key, line in self.settings.items() if isinstance(line.value, Mapping)}
         for key, line in self.settings.items():
             if key not in tables:

@@ -56,11 +56,14 @@ Convert = Callable[..., Converted]
 
 @pytest.fixture
 def convert(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Convert:
-    def run(content: str, *options: str, name: str = "old.properties", also: str = "") -> Converted:
+    def run(
+        content: str, *options: str, name: str = "old.properties", also: str = "", access: str = "warn"
+    ) -> Converted:
         source, target = tmp_path / name, tmp_path / "node.toml"
         source.write_text(content)
         (tmp_path / "also.properties").write_text(also)
         extra = ["--also", str(tmp_path / "also.properties")] if also else []
+        extra += ["--access", access] if access else []
         code = tools.main(["convert-config", str(source), str(target), "--force", *extra, *options])
         printed = capsys.readouterr()
         return Converted(code, target, printed.out, printed.err)
@@ -69,7 +72,7 @@ def convert(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Convert:
 
 
 def test_the_shipped_java_files_make_a_node(convert: Convert) -> None:
-    config = convert(APPLICATION, also=SHIPPED_JAVA).config
+    config = convert(APPLICATION, also=SHIPPED_JAVA, access="").config
     assert config.listen == Address("127.0.0.1:8080")
     http = config.http
     assert (http.region_id, http.zone_id, http.any_region, http.any_zone) == ("lab", "zone1", False, True)
@@ -303,6 +306,14 @@ def test_json_has_each_setting_with_its_origin(convert):
     assert report["settings"]["region"] == {"value": "lab", "origin": "region.id"}
     assert list(report) == ["source", "settings", "left", "remarks"]
     assert tomllib.loads(made.path.read_text())["secret_file"] == "/a,b"
+
+
+def test_the_user_chooses_the_access_of_a_server_that_others_can_reach(convert):
+    source = '[server]\nnode_id = "node1"\n'
+    refused = convert(source, name="old.toml", access="")
+    assert (refused.code, refused.path.exists(), "choose --access enforce" in refused.err) == (2, False, True)
+    for mode in "enforce", "warn":
+        assert convert(source, name="old.toml", access=mode).config.http.access.mode == mode
 
 
 def test_a_single_rust_server_on_all_interfaces_needs_no_advertise(convert):
