@@ -190,3 +190,5 @@ RULE_MEMORY: Final = 14
 """A route rule remembers its past, and whether its weights apply to a group in all zones (``RuleMemory``)."""
 WHOLE_GROUPS: Final = 14
 """A pull-out can name a group in all zones (``Target``)."""
+REVOKED_SECRETS: Final = 14
+"""The state remembers the hashes of the secrets that were revoked last (``Access.revoked``)."""

@@ -31,6 +31,8 @@ them. ``sessions`` is never granted directly: it is implied by ``locks`` and by 
 PREFIX_PERMISSIONS: tuple[PrefixPermission, ...] = get_args(PrefixPermission)
 
 TOKENS_MAX = 10_000
+REVOKED_MAX = 10_000
+"""How many revoked secrets are remembered. Part of the log format."""
 DIGEST_BYTES = 32
 
 
@@ -256,6 +258,12 @@ class Access(Part):
         Read permission does not extend to the values that keys had before that revision. Replacing a token, changing
         its issuer, and removing or changing a claim count as gains. Adding a claim and rotating the secret do not.
         """
+        self.revoked: dict[bytes, None] = {}
+        """The digests of the secrets that were revoked last, the oldest first, so that no apply brings one back.
+
+        A secret is revoked once no token has it as its current one, even if the overlap of a rotation still admits it.
+        """
+        self._revoked_checksum = 0
 
     def execute(self, command: PutToken | DeleteToken | UseTokens, state: State) -> Configured | Refused:
         tokens = self.tokens
@@ -293,27 +301,67 @@ class Access(Part):
             self.tokens = Tokens((*former, token))
             if state.log_format >= formats.KEY_GRANTS and _gains_keys(former.get(token.id), token):
                 self.key_grants[token.id] = state.revision
+            self._note_secrets(former.get(token.id), token, state)
             _observe(former.get(token.id), token, state)
             return Stored(state.revision, len(self.tokens) == len(former))
         self.tokens = Tokens(token for token in former if token.id != step.token_id)
         self.key_grants.pop(step.token_id, None)
+        self._note_secrets(former.get(step.token_id), None, state)
         _observe(former.get(step.token_id), None, state)
         return Stored(state.revision, len(self.tokens) < len(former))
 
+    def _note_secrets(self, former: Token | None, token: Token | None, state: State) -> None:
+        """Update ``revoked`` after a token was stored or deleted."""
+        if state.log_format < formats.REVOKED_SECRETS:
+            return
+        current = [] if token is None else token.digests
+        for digest in current:
+            self._forget(digest)
+        if former is None:
+            return
+        # A rotation in an earlier format has not recorded the secret that it replaced.
+        earlier = [each.digest for each in former.extended().former_secrets]
+        for digest in (*earlier, *former.digests):
+            if digest in current or digest in self.revoked:
+                continue
+            # An apply that renames a token has already given its secret to the new one.
+            if all(each.digest != digest for each in self.tokens):
+                self._remember(digest)
+
+    def _remember(self, digest: bytes) -> None:
+        self.revoked[digest] = None
+        self._revoked_checksum += crc32(digest)
+        if len(self.revoked) > REVOKED_MAX:
+            self._forget(next(iter(self.revoked)))
+
+    def _forget(self, digest: bytes) -> None:
+        if digest in self.revoked:
+            del self.revoked[digest]
+            self._revoked_checksum -= crc32(digest)
+
     def digest(self, state: State) -> Mapping[str, object]:
-        if state.log_format < formats.KEY_GRANTS:
-            return {"tokens": self.tokens.digest}
-        return {"tokens": self.tokens.digest, "key_grants": sum(self.key_grants.values()) % 2**64}
+        values = {"tokens": self.tokens.digest}
+        if state.log_format >= formats.KEY_GRANTS:
+            values["key_grants"] = sum(self.key_grants.values()) % 2**64
+        if state.log_format >= formats.REVOKED_SECRETS:
+            values["revoked"] = self._revoked_checksum
+        return values
 
     def freeze(self, state: State) -> Section:
-        if state.log_format < formats.KEY_GRANTS:
-            return Section([list(self.tokens)])
-        return Section([list(self.tokens), dict(self.key_grants)])
+        rows: list[object] = [list(self.tokens)]
+        if state.log_format >= formats.KEY_GRANTS:
+            rows.append(dict(self.key_grants))
+        if state.log_format >= formats.REVOKED_SECRETS:
+            rows.append(list(self.revoked))
+        return Section(rows)
 
     def restore(self, reader: SectionReader, state: State) -> None:
         self.tokens = Tokens(token.simplified() for token in reader.row(list[ExtendedToken]))
         if state.log_format >= formats.KEY_GRANTS:
             self.key_grants = reader.row(dict[str, int])
+        if state.log_format >= formats.REVOKED_SECRETS:
+            for digest in reader.row(list[bytes]):
+                self._remember(digest)
 
 
 def _gains_keys(former: Token | None, token: Token) -> bool:
