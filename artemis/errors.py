@@ -22,6 +22,7 @@ ReasonCode = Literal[
     "unknown-parameter",
     "tls-required",
     "tls-failure",
+    "other-cluster",
     # Guards of traffic
     "no-match",
     "bridged-instance",
@@ -41,6 +42,8 @@ ReasonCode = Literal[
     "name-in-use",
     "literal-value",
     "drops-claim",
+    "drops-limit",
+    "replaces-list",
     "drops-definition",
     "inherits-tokens",
     "member-running",

@@ -34,6 +34,8 @@ OVERRIDES: dict[ReasonCode, Override] = {
     "name-in-use": Override("force", True, "replace it"),
     "literal-value": Override("force", True, "use it literally"),
     "drops-claim": Override("force", True, "drop the claim"),
+    "drops-limit": Override("force", True, "drop the limit"),
+    "replaces-list": Override("force", True, "replace the list"),
     "drops-definition": Override("force", True, "replace its whole definition"),
     "inherits-tokens": Override("force", True, "accept that"),
     "empty-prefix": Override("force", True, "select all keys"),

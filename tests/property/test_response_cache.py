@@ -89,7 +89,10 @@ class World:
         self.node.app.use(replace(SETTINGS, access=AccessSettings(mode=mode)))
 
     def change_token(self, name, limits):
-        assert self.write(post("tokens/update", {"id": name, **LIMITS[limits]})).status_code in (200, 404)
+        assert self.write(post("tokens/update", {"id": name, "force": True, **LIMITS[limits]})).status_code in (
+            200,
+            404,
+        )
 
     def delete_token(self, name):
         self.write(post("tokens/delete", {"id": name}))

@@ -16,17 +16,23 @@ from artemis.errors import InvalidInput
 CA_CHARACTERS_MAX = 64 * 1024
 
 CLAIMS_MAX: Final = 16
+LIST_ENTRIES_MAX: Final = 100
 PREFIX_FIELDS: Final = ("read_keys", "write_keys", "locks")
+TOKEN_LISTS: Final = ("services", "exact_services", "read_services", *PREFIX_FIELDS)
+WRITERS: Final = ("register", "operate")
+"""The permissions that ``services`` and ``exact_services`` can limit."""
+READERS: Final = ("read", *WRITERS)
+"""The permissions that ``read_services`` can limit."""
 
 
 def validate_token(token: ExtendedToken) -> None:
     """Raise ``InvalidInput`` if the token has an ineffective or malformed limit, invalid claims, or no permission."""
-    may_write = token.right in ("register", "operate")
+    may_write = token.right in WRITERS
     for field in ("services", "exact_services"):
         if getattr(token, field) and not may_write:
             advice = "unset it, and use read_services to limit reads"
             raise InvalidInput(field, f"only the register and operate permissions can be limited to services; {advice}")
-    if token.read_services and token.right in ("none", "admin"):
+    if token.read_services and token.right not in READERS:
         raise InvalidInput("read_services", "requires the read, register or operate permission")
     if token.read_services and may_write and not (token.services or token.exact_services):
         raise InvalidInput("read_services", "a token reads all services that it may change, so limit its services too")
@@ -63,7 +69,7 @@ def new_values(before: ExtendedToken | None, after: ExtendedToken) -> list[tuple
 
 
 def _values(token: ExtendedToken) -> Iterator[tuple[str, str]]:
-    for field in ("services", "exact_services", "read_services", *PREFIX_FIELDS):
+    for field in TOKEN_LISTS:
         yield from ((field, value) for value in getattr(token, field))
     yield from ((f"claims.{name}", value) for name, value in token.claims)
 

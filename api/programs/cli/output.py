@@ -108,11 +108,6 @@ def show(found: object, lines: Iterable[str], *, stderr: bool = False) -> None:
         click.echo(line, err=stderr)
 
 
-def show_secret(found: object, line: str) -> None:
-    """Print a result that cannot be shown again, even with ``--quiet``."""
-    click.echo(json.dumps(found, ensure_ascii=False) if options().json else line)
-
-
 def hint(text: str) -> None:
     """Print a remark on stderr, unless ``--quiet`` is set."""
     if not options().quiet:

@@ -9,7 +9,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import asdict
 
 from artemis.access.tokens import PERMISSIONS, Token, TokenPermission
-from artemis.api.common.access.validation import CLAIMS_MAX
+from artemis.api.common.access.validation import CLAIMS_MAX, LIST_ENTRIES_MAX
 from artemis.api.config.addresses import NAME
 from artemis.api.http.auth import credentials_of, denial_error
 from artemis.api.http.dependencies import Dependencies
@@ -29,21 +29,26 @@ from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 Name = Annotated[str, Meta(pattern=rf"^{NAME}\Z")]
 Text = Annotated[str, Meta(min_length=1, max_length=1024)]
 Right = Literal["read", "register", "operate", "admin", "none"]
+Unsettable = Literal["services", "exact_services", "read_services", "read_keys", "write_keys", "locks", "days"]
 Days = Annotated[int, Meta(ge=1, le=3650, description="Days from now until the token expires.")]
 Prefixes = Annotated[
-    tuple[str, ...], Meta(max_length=100, description="Prefixes of key or lock names. The empty prefix matches all.")
+    tuple[str, ...],
+    Meta(max_length=LIST_ENTRIES_MAX, description="Prefixes of key or lock names. The empty prefix matches all."),
 ]
 Services = Annotated[
     tuple[Text, ...],
-    Meta(max_length=100, description="Limits `register` or `operate` to services with these prefixes."),
+    Meta(max_length=LIST_ENTRIES_MAX, description="Limits `register` or `operate` to services with these prefixes."),
 ]
 ExactServices = Annotated[
     tuple[Text, ...],
-    Meta(max_length=100, description="Like `services`, with exact ids. If both are empty, all services."),
+    Meta(max_length=LIST_ENTRIES_MAX, description="Like `services`, with exact ids. If both are empty, all services."),
 ]
 ReadServices = Annotated[
     tuple[Text, ...],
-    Meta(max_length=100, description="Limits reads to these prefixes and the token's own services. Empty: no limit."),
+    Meta(
+        max_length=LIST_ENTRIES_MAX,
+        description="Limits reads to these prefixes and the token's own services. Empty: no limit.",
+    ),
 ]
 
 
@@ -92,7 +97,16 @@ class TokenUpdate(_TokenLimits, frozen=True, forbid_unknown_fields=True):
         ]
         | UnsetType
     ) = UNSET
-    force: Annotated[bool, Meta(description="Allow the update to drop a claim.")] = False
+    unset: Annotated[
+        tuple[Unsettable, ...],
+        Meta(max_length=16, description="Fields to return to their defaults, such as all services or no expiry."),
+    ] = ()
+    add: Annotated[
+        bool, Meta(description="Add to the lists and claims instead of replacing them. An unlimited list stays so.")
+    ] = False
+    force: Annotated[
+        bool, Meta(description="Allow the update to drop a claim or a limit, or to replace entries of a list.")
+    ] = False
 
 
 class TokenRotation(TokenName, frozen=True, forbid_unknown_fields=True):
@@ -232,6 +246,8 @@ async def update(deps: Dependencies, request: DialectRequest) -> ApiResponse:
         write_context(deps, request),
         body.id,
         _fields_of(body),
+        unset=body.unset,
+        add=body.add,
         force=body.force,
         literal=allows_literals(body.literal, body.force),
     )
@@ -287,4 +303,5 @@ def _fields_of(body: NewToken | TokenUpdate) -> TokenFields:
     given = {name: value for name, value in asdict(body).items() if value is not UNSET}
     for field in given.keys() & {"claims", "set_claims"}:
         given[field] = tuple((claim.name, claim.value) for claim in given[field])
-    return {name: value for name, value in given.items() if name not in ("id", "certificate", "force", "literal")}
+    options = ("id", "certificate", "unset", "add", "force", "literal")
+    return {name: value for name, value in given.items() if name not in options}

@@ -59,7 +59,7 @@ class Team:
             await self.admin("registry/register.json", instances=[camel_instance(service, f"i{number}", **place)])
 
     async def permit(self, *prefixes):
-        await self.admin("tokens/update", id="team", read_services=prefixes)
+        await self.admin("tokens/update", id="team", read_services=prefixes, force=True)
 
     async def socket(self, path):
         opening = connect(self.url.replace("http", "ws") + path, additional_headers=bearer(self.secret), proxy=None)

@@ -39,7 +39,7 @@ def rotate(site, **fields):
 def test_an_update_changes_only_what_it_names(shared, field, values):
     secret = shared.create("shop", "operate", days=9, **{each: ["a"] for each in FIELDS})
     before = shared.listed("shop")
-    response = shared.admin("tokens/update", {"id": "shop", field: values}).json()
+    response = shared.admin("tokens/update", {"id": "shop", field: values, "force": True}).json()
     assert (response["before"], response["after"]) == (before, shared.listed("shop"))
     assert {field: []} | response["after"] == before | {field: values, "updated_by": {"token": "admin"}}
     assert shared.call(secret, "whoami").json()["tokens"] == [response["after"]]
@@ -49,7 +49,7 @@ def test_an_update_changes_only_what_it_names(shared, field, values):
 def test_an_update_applies_to_the_same_secret(site):
     secret = site.create("shop", "register", services=["shop-"], days=1)
     assert [site.registers(secret, name) for name in ("shop-a", "cart-a")] == [True, False]
-    site.admin("tokens/update", {"id": "shop", "services": ["Cart-"], "days": None})
+    site.admin("tokens/update", {"id": "shop", "services": ["Cart-"], "unset": ["days"], "force": True})
     site.now_ms += 2 * DAY_MS
     assert [site.registers(secret, name) for name in ("shop-a", "cart-a")] == [False, True]
 

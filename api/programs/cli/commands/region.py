@@ -22,11 +22,12 @@ from artemis.api.programs.cli.output import (
     hint,
     printable,
     show,
-    show_secret,
     table,
     time_of,
     warn,
 )
+from artemis.api.programs.cli.secret_output import OUTPUT, secret_output
+from artemis.api.programs.cli.streams import STANDARD
 from artemis.api.programs.repeatable_options import repeatable_option
 
 ADDED_NAMES_SHOWN = 20
@@ -69,6 +70,7 @@ def _service(text: str) -> str:
     is_flag=True,
     help="Replace an export to NAME: its invitation stops working at once. Also accept a literal , or * in a prefix.",
 )
+@OUTPUT
 @REQUEST_ID
 def export(
     name: str,
@@ -78,6 +80,7 @@ def export(
     update: bool,
     rotate: bool,
     force: bool,
+    output: str,
     request_id: str | None,
 ) -> None:
     """Print an invitation with which the region NAME can import services of this one.
@@ -85,40 +88,47 @@ def export(
     The invitation has a secret, and the CA from --cacert. With --rotate, it has only a new secret, and the old
     one works until NAME has imported it. An existing export changes only with --update, --rotate or --force.
 
-    Example: artemis region export us --service shop- --service 'stock*' >us.invitation
+    Example: artemis region export us --service shop- --service 'stock*' --output us.invitation
     """
     if rotate and (services or everything or update):
         raise click.UsageError("--rotate changes only the secret, so it excludes --service, --all and --update")
     if not rotate and bool(services) == everything:
         raise click.UsageError("give either --service or --all, or --rotate to change only the secret")
-    if update and urls:
-        raise click.UsageError("--url cannot be combined with --update, which prints no invitation")
+    if update and (urls or output != STANDARD):
+        raise click.UsageError(
+            f"--{'url' if urls else 'output'} cannot be combined with --update, which prints no invitation"
+        )
     # Read the CA before the write, which replaces the link's secret. A later failure would lose the new secret.
     ca = _own_ca()
     body = {"name": name, "services": services, "all": everything, "urls": urls, "update": update, "rotate": rotate}
-    result = write("regions/export", body | force_fields(force, services), request_id).content
+    with secret_output(output) as deliver:
+        result = write("regions/export", body | force_fields(force, services), request_id).content
+        if update:
+            show(result, [f"{result['name']} may now import {','.join(_patterns(result))}"])
+        else:
+            invitation = _invitation(result, ca, pinned=bool(urls))
+            deliver(invitation, json.dumps(invitation))
     for prefix in result.get("unmatched", ()):
         warn(f"No service begins with {prefix!r} now.")
     if widened := result.get("widened"):
         warn(_widening(result, widened))
-    if update:
-        show(result, [f"{result['name']} may now import {','.join(_patterns(result))}"])
-        return
-    is_https = any(url.lower().startswith("https:") for url in result["urls"])
-    invitation = Invitation(
-        version=VERSION,
-        region=result["region"],
-        urls=result["urls"],
-        pinned=bool(urls),
-        ca=ca if is_https else None,
-        token=result["token"],
-    )
-    fields = msgspec.to_builtins(invitation)
-    show_secret(fields, json.dumps(fields))
     if rotate:
         hint(f"The old secret works until {result['name']} imports this invitation.")
-    elif result["replaced"]:
+    elif not update and result["replaced"]:
         hint(f"The link is down until {result['name']} imports this invitation, which replaces its URLs too.")
+
+
+def _invitation(export: Mapping[str, Any], ca: str | None, *, pinned: bool) -> dict[str, object]:
+    is_https = any(url.lower().startswith("https:") for url in export["urls"])
+    invitation = Invitation(
+        version=VERSION,
+        region=export["region"],
+        urls=export["urls"],
+        pinned=pinned,
+        ca=ca if is_https else None,
+        token=export["token"],
+    )
+    return dict(msgspec.to_builtins(invitation))
 
 
 def _widening(export: Mapping[str, Any], widened: Mapping[str, Any]) -> str:

@@ -23,12 +23,13 @@ from artemis.api.programs.cli.output import (
     hint,
     printable,
     show,
-    show_secret,
     table,
     time_of,
     warn,
 )
 from artemis.api.programs.cli.removals import notice_of
+from artemis.api.programs.cli.secret_output import OUTPUT, secret_output
+from artemis.api.programs.cli.streams import STANDARD
 from artemis.api.programs.repeatable_options import repeatable_option
 
 Row = Mapping[str, Any]
@@ -142,28 +143,32 @@ _TOKEN_FIELDS = combine(
     is_flag=True,
     help="Replace a token with this NAME, which locks out its clients. Also accept a literal , or * in values.",
 )
+@OUTPUT
 @REQUEST_ID
-def create(name: str, certificate: bool, force: bool, request_id: str | None, **options: Any) -> None:
-    """Create a token and print it. It cannot be shown again.
+def create(name: str, certificate: bool, force: bool, output: str, request_id: str | None, **options: Any) -> None:
+    """Create a token and print its secret, or write that to --output. It cannot be shown again.
 
     It needs --right, or a prefix of keys or locks. By default it covers all services, and does not expire. To
     change a token that is in use, see update and rotate.
 
-    Example: artemis token create orders --right register --exact-service orders
+    Example: artemis token create orders --right register --exact-service orders --output orders.token
     """
     fields = _given(options)
     if fields.keys().isdisjoint(("right", "read_keys", "write_keys", "locks")):
         raise CommandError("Missing option '--right'. Choose from: " + ", ".join(PERMISSIONS), EXIT_USAGE)
     body = {"id": name, "right": "none", "certificate": certificate, **force_fields(force, _values(fields)), **fields}
-    with notice_of("tokens", name) as notice:
-        created = write("tokens/create", body, request_id).content
-    if certificate:
-        show(created, [])
-    elif "issuer" in fields:
-        show(created, [])
+    has_secret = not certificate and "issuer" not in fields
+    if output != STANDARD and not has_secret:
+        raise CommandError("--output cannot be combined with --certificate or --issuer: there is no secret", EXIT_USAGE)
+    with secret_output(output) as deliver:
+        with notice_of("tokens", name) as notice:
+            created = write("tokens/create", body, request_id).content
+        if has_secret:
+            deliver(created, created["token"])
+        else:
+            show(created, [])
+    if "issuer" in fields:
         hint(f"Created token {name}. It has no secret: clients send a JWT of {fields['issuer']} in its place.")
-    else:
-        show_secret(created, created["token"])
     notice.report_if_defined()
 
 
@@ -184,26 +189,31 @@ def create(name: str, certificate: bool, force: bool, request_id: str | None, **
     help=f"Return an option to its default: {', '.join(LISTS)} or days. By default, a token covers all services and"
     " does not expire.",
 )
-@click.option("--force", is_flag=True, help="Allow dropping a claim. Also accept a literal , or * in values.")
-def update(name: str, unset: tuple[str, ...], force: bool, **options: Any) -> None:
+@click.option("--add", is_flag=True, help="Add to the lists and claims. A list that covers everything stays so.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Allow dropping a claim, or replacing entries of a list. Also accept a literal , or * in values.",
+)
+def update(name: str, unset: tuple[str, ...], add: bool, force: bool, **options: Any) -> None:
     """Change the token NAME. Its secret stays, and so do the leases, locks and watches that it still permits.
 
-    Each option replaces all its earlier values, so repeat those that you want to keep. Other options stay as they are.
-    To change one claim, use --set-claim. An update that drops a claim is refused.
+    Without --add, each option replaces all its earlier values. Other options stay as they are. An update is refused
+    if it drops a claim, or if one list would both gain and lose access. To change one claim, use --set-claim.
 
-    Example: artemis token update shop --service shop- --service cart-
+    Example: artemis token update shop --add --service cart-
     """
     fields = _given(options)
     if "claims" in fields and "set_claims" in fields:
         raise CommandError("--set-claim cannot be combined with --claim, which replaces all claims", EXIT_USAGE)
-    for option in dict.fromkeys(unset):
-        field = LISTS.get(option, option)
+    unset_fields = {option: LISTS.get(option, option) for option in unset}
+    for option, field in unset_fields.items():
         if field in fields:
             raise CommandError(f"--unset {option} cannot be combined with --{option}", EXIT_USAGE)
-        fields[field] = None if option == "days" else ()
-    if not fields:
+    if not fields and not unset:
         raise CommandError("name at least one option to change; see artemis token update --help", EXIT_USAGE)
-    result = write("tokens/update", {"id": name, **force_fields(force, _values(fields)), **fields}).content
+    body = {"id": name, **force_fields(force, _values(fields)), **fields}
+    result = write("tokens/update", body | _given({"unset": tuple(unset_fields.values()), "add": add or None})).content
     before, after = result["before"], result["after"]
     show(result, _token_table([after]))
     for option, field in LISTS.items():
@@ -225,13 +235,16 @@ def update(name: str, unset: tuple[str, ...], force: bool, **options: Any) -> No
     help="How long earlier secrets still work; 0 if one has leaked. [default: 24h]",
 )
 @click.option("--days", type=int, help="Days from now until the token expires. [default: unchanged]")
-def rotate(name: str, overlap: float, days: int | None) -> None:
-    """Print a new secret for the token NAME. Clients that change to it keep their leases and locks.
+@OUTPUT
+def rotate(name: str, overlap: float, days: int | None, output: str) -> None:
+    """Give the token NAME a new secret. Clients that change to it keep their leases and locks.
 
-    Example: artemis token rotate shop --overlap 24h
+    Example: artemis token rotate shop --overlap 24h --output shop.token
     """
-    result = write("tokens/rotate", _given({"id": name, "overlap_ms": round(overlap * 1000), "days": days})).content
-    show_secret(result, result["token"])
+    body = _given({"id": name, "overlap_ms": round(overlap * 1000), "days": days})
+    with secret_output(output) as deliver:
+        result = write("tokens/rotate", body).content
+        deliver(result, result["token"])
     if "overlap_ends_at" in result:
         hint(f"The previous secret works until {time_of(result['overlap_ends_at'])}.")
     else:

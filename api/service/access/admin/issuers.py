@@ -11,10 +11,10 @@ from artemis.access.tokens import ExtendedToken
 from artemis.api.common.access.jwks import parse_jwks
 from artemis.api.common.access.validation import require_no_credentials
 from artemis.api.common.errors import overridable
-from artemis.api.common.text import counted, shown
+from artemis.api.common.text import shown
 from artemis.api.service.access.admin.provider import FetchError, fetch_keys, tls_context
 from artemis.api.service.access.admin.refresh import FETCH_TIMEOUT_S
-from artemis.api.service.access.admin.refusals import require_no_other_case
+from artemis.api.service.access.admin.refusals import inherited_tokens, require_no_other_case
 from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.writes.commit import commit
@@ -78,11 +78,7 @@ class IssuerService:
         former = self._node.registry.issuers.by_name.get(issuer.name)
         if former is None:
             if tokens := self.tokens_of(issuer.name):
-                raise overridable(
-                    f"the JWTs of this provider would match {counted(len(tokens), 'token')} of a removed issuer"
-                    f" {issuer.name}, such as {tokens[0]}; delete those first",
-                    "inherits-tokens",
-                )
+                raise inherited_tokens(issuer.name, tokens)
             return
         lost = [f"the audience {shown(each)}" for each in former.audiences if each not in issuer.audiences]
         if former.url != issuer.url:

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from artemis.api.common.errors import NotFound, StateConflict, overridable
-from artemis.api.common.text import shown
+from artemis.api.common.text import counted, shown
 
 Claims = Sequence[tuple[str, str]]
 
@@ -18,6 +18,15 @@ def name_in_use(token_id: str) -> StateConflict:
         " a new secret with artemis token rotate"
     )
     return overridable(cause, "name-in-use")
+
+
+def inherited_tokens(issuer_name: str, token_ids: Sequence[str]) -> StateConflict:
+    """The error for a new issuer whose name these tokens have kept from a removed one."""
+    cause = (
+        f"the JWTs of this provider would match {counted(len(token_ids), 'token')} of a removed issuer {issuer_name},"
+        f" such as {token_ids[0]}; delete those first"
+    )
+    return overridable(cause, "inherits-tokens")
 
 
 def with_claims_set(claims: Claims, changes: Claims) -> tuple[tuple[str, str], ...]:

@@ -7,13 +7,19 @@ than ``FORMER_SECRETS_MAX`` of them would stay valid.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from artemis.access.tokens import DeleteToken, ExtendedToken, FormerSecret, PutExtendedToken, Token, TokenEquals
-from artemis.api.common.access.validation import PREFIX_FIELDS, new_values, require_literals, validate_token
+from artemis.api.common.access.validation import (
+    LIST_ENTRIES_MAX,
+    TOKEN_LISTS,
+    new_values,
+    require_literals,
+    validate_token,
+)
 from artemis.api.common.errors import NotFound, StateConflict
 from artemis.api.service.access.admin.refusals import (
     name_in_use,
@@ -21,6 +27,7 @@ from artemis.api.service.access.admin.refusals import (
     require_no_other_case,
     with_claims_set,
 )
+from artemis.api.service.access.admin.token_limits import extended_list, require_limits_kept, require_no_replaced_list
 from artemis.api.service.access.auth import new_secret
 from artemis.api.service.access.authenticator import DAY_MS, Authenticator, digest_of
 from artemis.api.service.clock import WallClock
@@ -109,7 +116,7 @@ class TokenService:
         if not certificate and token.issuer is None:
             secret = new_secret()
             token = replace(token, digest=digest_of(secret.encode()))
-        call.describe = lambda: {"created": token_id, **{name: each or None for name, each in _granted(token).items()}}
+        call.describe = lambda: {"created": token_id, **granted(token)}
 
         def check(former: Token | None) -> None:
             if not literal:
@@ -124,13 +131,26 @@ class TokenService:
         return IssuedToken(secret, (await create_token(self._node, call, token, request, check)).existed)
 
     async def update(
-        self, call: CallContext, token_id: str, fields: TokenFields, *, force: bool = False, literal: bool = False
+        self,
+        call: CallContext,
+        token_id: str,
+        fields: TokenFields,
+        *,
+        unset: Collection[str] = (),
+        add: bool = False,
+        force: bool = False,
+        literal: bool = False,
     ) -> ChangedToken:
         """Replace the given fields of a token. Its other fields and its secret stay.
 
-        ``force``: it may lose claims. ``literal``: as in ``create``.
+        ``unset``: the lists, or ``days``, that return to their defaults. ``add``: add to the lists and claims instead
+        of replacing them. ``force``: it may lose claims or limits, and a list may both gain and lose entries.
+        ``literal``: as in ``create``.
         """
-        call.describe = lambda: {"updated": token_id, "changed": dict(fields)}
+        if both := [name for name in unset if name in fields]:
+            raise InvalidInput("unset", f"cannot be combined with {both[0]}")
+        fields = {**fields, **{name: None if name == "days" else () for name in unset}}
+        call.describe = lambda: {"updated": token_id, "changed": dict(fields), "add": add or None}
         if not fields:
             raise InvalidInput("body", "must name a field to change")
         if "claims" in fields and "set_claims" in fields:
@@ -139,16 +159,18 @@ class TokenService:
         def change(token: ExtendedToken) -> ExtendedToken:
             if token.issuer is None and (fields.get("issuer") or fields.get("claims") or fields.get("set_claims")):
                 raise StateConflict(f"token {token_id} is not for JWTs; create another token with an issuer")
-            changed = self._with_fields(token, fields)
+            changed = self._with_fields(token, _added_to(token, fields, unset) if add else fields)
             if not literal:
                 require_literals(new_values(token, changed))
             if not force:
                 require_claims_kept(token_id, token.claims, changed.claims)
+                require_limits_kept(token, changed, unset)
+                require_no_replaced_list(token, changed)
             if "issuer" in fields:
                 self._require_issuer(changed)
             return replace(changed, updated_by=call.actor)
 
-        key = idempotency_key(call.request_id, ("update-token", token_id, dict(fields)))
+        key = idempotency_key(call.request_id, ("add-to-token" if add else "update-token", token_id, dict(fields)))
         return await self._change(call, token_id, change, key)
 
     async def rotate(
@@ -238,6 +260,9 @@ class TokenService:
             else:
                 values[name] = value
         token = replace(token, **values)
+        for name in TOKEN_LISTS:
+            if len(getattr(token, name)) > LIST_ENTRIES_MAX:
+                raise InvalidInput(name, f"a token may have at most {LIST_ENTRIES_MAX}")
         validate_token(token)
         return token
 
@@ -246,6 +271,17 @@ class TokenService:
             raise NotFound(f"there is no issuer {token.issuer}; see artemis issuer list")
 
 
-def _granted(token: ExtendedToken) -> dict[str, object]:
+def _added_to(token: ExtendedToken, fields: TokenFields, unset: Collection[str]) -> TokenFields:
+    """``fields``, with the entries of the token before those of each list."""
+    merged = dict(fields)
+    for name, value in fields.items():
+        if name == "claims" and isinstance(value, tuple):
+            merged[name] = token.claims + value
+        elif name in TOKEN_LISTS and name not in unset and isinstance(value, tuple):
+            merged[name] = extended_list(token, name, value)
+    return merged
+
+
+def granted(token: ExtendedToken) -> dict[str, object]:
     """What a token grants and to whom, for the audit log."""
-    return {name: getattr(token, name) for name in ("right", *_SERVICE_FIELDS, *PREFIX_FIELDS, "issuer", "claims")}
+    return {name: getattr(token, name) or None for name in ("right", *TOKEN_LISTS, "issuer", "claims")}
