@@ -314,6 +314,7 @@ class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, K
         body: Mapping[str, object] | None = None,
         changes: bool = True,
         request_id: str | None = None,
+        headers: Mapping[str, str] | None = None,
     ) -> Reply:
         """Call an endpoint that has no method of its own, with the usual retries.
 
@@ -322,15 +323,16 @@ class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, K
         - ``body``: makes it a POST request.
         - ``changes``: False for a POST request that is read-only.
         - ``request_id``: the ID of an earlier attempt, to retrieve its outcome.
+        - ``headers``: further HTTP headers of this request.
 
         Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
         """
         parts = self._for_call()
         try:
             if body is None:
-                call = parts.factory.get(path, query or {}, reply_parser(path))
+                call = parts.factory.get(path, query or {}, reply_parser(path), headers or {})
             else:
-                call = parts.factory.post(path, body, changes=changes, request_id=request_id)
+                call = parts.factory.post(path, body, changes=changes, request_id=request_id, headers=headers or {})
         except UnicodeEncodeError:  # such as a command-line argument that is not UTF-8
             raise InvalidInput("request", "must contain only valid Unicode") from None
         return await parts.connection.call(call)

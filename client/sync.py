@@ -406,6 +406,7 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
         body: Mapping[str, object] | None = None,
         changes: bool = True,
         request_id: str | None = None,
+        headers: Mapping[str, str] | None = None,
     ) -> Reply:
         """Call an endpoint that has no method of its own, with the usual retries.
 
@@ -414,12 +415,13 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
         - ``body``: makes it a POST request.
         - ``changes``: False for a POST request that is read-only.
         - ``request_id``: the ID of an earlier attempt, to retrieve its outcome.
+        - ``headers``: further HTTP headers of this request.
 
         Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
         """
         return run_sync(
             ClientOperations.request(
-                cast(_Operations, self), path, query, body=body, changes=changes, request_id=request_id
+                cast(_Operations, self), path, query, body=body, changes=changes, request_id=request_id, headers=headers
             )
         )
 

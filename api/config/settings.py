@@ -25,6 +25,7 @@ from artemis.keys.versions import KeyVersionSettings
 from artemis.leases.protection import ProtectionSettings
 from artemis.traffic.model import LogBounds
 
+DEFAULT_CLUSTER_NAME = "artemis"
 SERVICE_ID_CHARACTERS_MAX = 1_024
 """Maximum length of a subscribed service id. Sessions store these ids, so their size must be bounded."""
 
@@ -389,7 +390,7 @@ class Config(Struct, frozen=True, kw_only=True):
         Meta(ge=0, le=1 << 40),
         "Disk space in data_dir for this member's history of up to 30 days: at least 8 MiB, or 0 to record none.",
     ] = 256 * 1024 * 1024
-    cluster_name: Annotated[Name, "Name of the cluster. Members of other clusters are refused."] = "artemis"
+    cluster_name: Annotated[Name, "Name of the cluster. Members of other clusters are refused."] = DEFAULT_CLUSTER_NAME
     secret_file: Annotated[
         Files,
         "File with the secret all members share: at least 16 bytes, readable by its owner only (chmod 600; 640 is"

@@ -1,4 +1,4 @@
-"""Authorization, method, audit and rate-limit checks that decide whether a request may reach its handler.
+"""Authorization, method, cluster, audit and rate-limit checks that decide whether a request may reach its handler.
 
 Both the dispatcher and the plans of repeated heartbeats (``repeated_heartbeats.py``) run these checks.
 """
@@ -11,8 +11,9 @@ from http import HTTPStatus
 
 from starlette.exceptions import HTTPException
 
+from artemis.api.common.text import shown
 from artemis.api.http.auth import authorize
-from artemis.api.http.errors import with_status
+from artemis.api.http.errors import bad_request, with_status
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.routing import ApiRoute
 from artemis.api.load.limits import ResourceLimits
@@ -24,7 +25,8 @@ from artemis.errors import Unavailable
 class Admission:
     """The checks that precede every API handler of one process."""
 
-    def __init__(self, guard: Guard, resources: ResourceLimits) -> None:
+    def __init__(self, guard: Guard, resources: ResourceLimits, cluster_name: str) -> None:
+        self._cluster_name = cluster_name
         self._guard = guard
         self._resources = resources
 
@@ -48,6 +50,8 @@ class Admission:
             raise _method_not_allowed(route, scope["method"])
 
         request.is_audited = guard.audit_log is not None and operation.is_audited
+        if request.summary.cluster is not None:
+            self._require_cluster(request.summary.cluster.decode("latin-1"))
         if route.json_only and not request.summary.accepts_json:
             raise request.not_acceptable()
         if request.is_audited:
@@ -60,6 +64,11 @@ class Admission:
         if (plans := scope.get(PLANS)) is not None and plans.is_counted:
             return True
         return guard.admits(operation, self._resources.client_of(scope), loop)
+
+    def _require_cluster(self, name: str) -> None:
+        if name != self._cluster_name:
+            message = f"the request is for the cluster {shown(name)}, but this is {shown(self._cluster_name)}"
+            raise bad_request(message, "other-cluster")
 
 
 def _method_not_allowed(route: ApiRoute, method: str) -> HTTPException:

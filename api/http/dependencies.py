@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from artemis.api.config.settings import HttpSettings
+from artemis.api.config.settings import DEFAULT_CLUSTER_NAME, HttpSettings
+from artemis.api.http.admission import Admission
 from artemis.api.http.cache import EncodedChanges, EncodedServices
 from artemis.api.http.options import OptionReader
 from artemis.api.http.readers import RecentReaders
@@ -30,6 +31,7 @@ class Dependencies:
         authorizer: Authorizer | None = None,
         processes: Processes | None = None,
         recorder: Recorder | None = None,
+        cluster_name: str = DEFAULT_CLUSTER_NAME,
     ) -> None:
         """``now_ms``: the wall clock."""
         percent = settings.client_percent_max
@@ -39,6 +41,7 @@ class Dependencies:
         self.processes = processes = processes or Processes()
         self.resources = ResourceLimits(settings.held_bytes_max, percent, settings.client_percent_exempt, processes)
         self.layer = ServiceLayer(node, settings, now_ms, authorizer, self.resources, filters, processes, recorder)
+        self.admission = Admission(self.layer.guard, self.resources, cluster_name)
         self.options = OptionReader(settings)
         self.readers = RecentReaders(self.layer.authorizer)
         self.filters = filters

@@ -16,7 +16,6 @@ from operator import attrgetter
 from msgspec.structs import replace
 from starlette.exceptions import HTTPException
 
-from artemis.api.http.admission import Admission
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, ResponseHeaders, header_lines
@@ -121,7 +120,7 @@ class HeartbeatRepeater:
         self._node = deps.node
         self._renewals = deps.layer.registration.renewals
         self._authorizer = deps.layer.authorizer
-        self._admission = Admission(deps.layer.guard, deps.resources)
+        self._admission = deps.admission
         self._missed = MissedRenewals(deps.node, deps.resources)
         self._account = Account(deps.resources.queue, "renewal")
         self._headers = headers

@@ -34,6 +34,7 @@ TIMEOUT_MS = b"x-artemis-timeout-ms"
 REQUEST_ID = b"x-artemis-request-id"
 INSTANCE_REVISIONS = b"x-artemis-instance-revisions"
 HTTP_ERRORS = b"x-artemis-http-errors"
+CLUSTER = b"x-artemis-cluster"
 IF_MATCH = b"if-match"
 IF_NONE_MATCH = b"if-none-match"
 OPTION_HEADERS = (
@@ -73,6 +74,7 @@ class HeaderSummary:
     __slots__ = (
         "accepts_gzip",
         "accepts_json",
+        "cluster",
         "encoding",
         "is_from_browser",
         "is_json",
@@ -101,6 +103,8 @@ class HeaderSummary:
         if declared.isdigit():
             self.length = int(declared) if len(declared) <= 18 else sys.maxsize
         self.user_agent = values.get(b"user-agent", b"")[:USER_AGENT_BYTES_MAX]
+        self.cluster = values.get(CLUSTER)
+        """The name of the only cluster that may serve the request."""
         self.is_watching = b"x-artemis-watching" in values
         """Whether the client starts a watch from this read."""
         # An unknown value counts as true, so that a typing mistake cannot make a failure look like a success.

@@ -91,7 +91,9 @@ def create_app(
     metrics, requests = metrics or CollectorRegistry(), HttpMetrics()
     deployment = deployment or of_http_settings(node.status().node_id, settings)
     discovery_filters = DiscoveryFilters(filters) if filters else None
-    deps = Dependencies(node, settings, now_ms, discovery_filters, authorizer, processes, recorder)
+    deps = Dependencies(
+        node, settings, now_ms, discovery_filters, authorizer, processes, recorder, deployment.cluster_name
+    )
     deployment.job_findings += [deps.layer.credentials.findings, deps.layer.silent_proxies.findings]
     sockets = OpenSockets(deps.resources, settings.sockets_max, deps.layer.guard)
     components = Components(deps, deployment, sockets, Views(deps, skipped or SkippedInstances(), lines_bytes_max))
@@ -113,7 +115,7 @@ def create_app(
         dispatcher=Dispatcher(
             node,
             guard,
-            deps.resources,
+            deps.admission,
             deps.responses,
             now_ms,
             observe,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from msgspec import Struct
 
@@ -13,6 +13,9 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.errors import Unavailable
 from artemis.part import Command
 from artemis.transactions import Transaction
+
+AuditLine = tuple[str, Mapping[str, object]]
+"""The name of an operation, and its details."""
 
 
 class Deadline(Struct, frozen=True, gc=False):
@@ -96,6 +99,8 @@ class CallContext(Struct):
     describe: Callable[[], Mapping[str, object]] = dict
     """Returns the details of the call for the audit log. Batch writes set it before they propose, so it is also
     available when they raise."""
+    included_lines: Sequence[AuditLine] = ()
+    """Further lines for the audit log: changes within this call that also have an operation of their own."""
 
     @property
     def actor(self) -> Actor | None:

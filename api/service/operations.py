@@ -26,8 +26,8 @@ class Operation(Struct, frozen=True, kw_only=True):
     """The label in the metrics and in the audit log. It is public, and similar operations may share it."""
     permission: TokenPermission | PrefixPermission | None
     """What the caller needs. None makes the operation public."""
-    alternative: TokenPermission | PrefixPermission | None = None
-    """A second permission that also admits the caller. The service layer then checks what the caller may do."""
+    alternatives: tuple[TokenPermission | PrefixPermission, ...] = ()
+    """Further permissions that also admit the caller. The service layer then checks what the caller may do."""
     per_service: bool = False
     """For ``operate``: whether the service layer enforces a token's limit to certain services. If False, the guard
     refuses such tokens, so that a new operation is safe by default."""
@@ -162,7 +162,8 @@ SET_FAILOVER = service_change(name="set-failover", audit_subject=("service_id",)
 
 # Definitions in files
 
-APPLY = service_change(name="apply", alternative="write-keys", audit_subject=("set",))
+# Whoever can read may send a dry run. The handler requires ``operate`` or ``write-keys`` for anything else.
+APPLY = service_change(name="apply", alternatives=("read", "read-keys"), audit_subject=("set",))
 LIST_DEFINITIONS = service_read(name="list-definitions")
 
 # Administration
@@ -290,7 +291,7 @@ CONSUL_STATUS = Operation(name="consul", permission=None, read_limit="unaffected
 # A token with only ``read`` is admitted, and its lists of keys are empty. Applications that look for optional settings
 # below a prefix need that response, rather than a denial, to start.
 CONSUL_READ_KEYS = Operation(
-    name="consul-kv", permission="read", read_limit="unaffected", alternative="read-keys", waits=True
+    name="consul-kv", permission="read", read_limit="unaffected", alternatives=("read-keys",), waits=True
 )
 _KEYS = ("keys", "deleted_keys", "deleted_prefixes")
 CONSUL_WRITE_KEYS = Operation(
@@ -300,13 +301,13 @@ CONSUL_TRANSACTION = Operation(
     name="consul-txn",
     permission="read-keys",
     read_limit="applied",
-    alternative="read",
+    alternatives=("read",),
     writes=True,
     rate_limit="register",
     audit_subject=(*_KEYS, *_INSTANCES_OR_NODE),
 )
 CONSUL_READ_SESSIONS = Operation(
-    name="consul-session", permission="sessions", read_limit="unaffected", alternative="read-keys", waits=True
+    name="consul-session", permission="sessions", read_limit="unaffected", alternatives=("read-keys",), waits=True
 )
 CONSUL_CREATE_SESSION = Operation(
     name="consul-session-create",

@@ -120,7 +120,10 @@ class UpdateSet(Command, frozen=True, tag=146):
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """The fields of an object that came from environment variables, each with the name of its variable."""
+    """The fields of an object that came from environment variables, each with the name of its variable.
+
+    For a token, a further entry has the hash of the secret that the variable had.
+    """
 
     version: bytes
     variables: tuple[tuple[str, str], ...]

@@ -56,16 +56,31 @@ class CallFactory:
         """Return a jittered delay in seconds, so that the watchers of a lost node do not all return at once."""
         return self.policy.backoff_s(1, self.rng)
 
-    def get(self, path: str, parameters: Mapping[str, str | int | Sequence[str] | None], parse: Parser[T]) -> Call[T]:
+    def get(
+        self,
+        path: str,
+        parameters: Mapping[str, str | int | Sequence[str] | None],
+        parse: Parser[T],
+        headers: Mapping[str, str] = {},
+    ) -> Call[T]:
         """Build a GET request. Parameters that are None are omitted."""
         merged = {name: value for name, value in parameters.items() if value is not None}
         return self.new_call(
-            f"request for {path}", f"{path}?{urlencode(merged, doseq=True)}", parse, interruptible=True
+            f"request for {path}", f"{path}?{urlencode(merged, doseq=True)}", parse, headers=headers, interruptible=True
         )
 
-    def post(self, path: str, body: Mapping[str, object], *, changes: bool, request_id: str | None) -> Call[Reply]:
+    def post(
+        self,
+        path: str,
+        body: Mapping[str, object],
+        *,
+        changes: bool,
+        request_id: str | None,
+        headers: Mapping[str, str] = {},
+    ) -> Call[Reply]:
         """Build a POST request. A write without ``request_id`` gets a new one."""
-        headers = {} if request_id is None else {"x-artemis-request-id": request_id}
+        if request_id is not None:
+            headers = {**headers, "x-artemis-request-id": request_id}
         content = msgspec.json.encode(body)
         parse = responses.reply_parser(path)
         return self.new_call(f"request to {path}", path, parse, content, changes=changes, headers=headers)

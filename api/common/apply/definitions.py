@@ -15,7 +15,7 @@ from typing import Annotated, Literal, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
 import orjson
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import asdict, replace
 
 from artemis.access import issuers as auth_issuers
@@ -23,13 +23,22 @@ from artemis.access.tokens import ExtendedToken
 from artemis.api.common.access.jwks import parse_jwks, public_entries
 from artemis.api.common.access.jwt_format import JWT_BYTES_MAX, URL_CHARACTERS_MAX, is_jwt
 from artemis.api.common.access.prefixes import parse_prefix
-from artemis.api.common.access.validation import CA_CHARACTERS_MAX, CLAIMS_MAX, require_no_credentials, validate_token
+from artemis.api.common.access.validation import (
+    CA_CHARACTERS_MAX,
+    CLAIMS_MAX,
+    LIST_ENTRIES_MAX,
+    READERS,
+    TOKEN_LISTS,
+    WRITERS,
+    require_no_credentials,
+    validate_token,
+)
 from artemis.api.common.checks.specs import CheckSpec
 from artemis.api.common.coordination import limits
 from artemis.api.common.endpoints import PORT_MAX, address_of, parse_host
 from artemis.api.common.teams.validation import FIELD_NAMES_MAX, validated_team
 from artemis.api.config.addresses import NAME, NAME_RULE
-from artemis.api.config.settings import SERVICE_ID_CHARACTERS_MAX
+from artemis.api.config.settings import DEFAULT_CLUSTER_NAME, SERVICE_ID_CHARACTERS_MAX
 from artemis.apply.ownership import Kind, ObjectRef
 from artemis.checks import definitions as health
 from artemis.common.text_files import parse_token
@@ -46,7 +55,9 @@ OBJECTS_MAX = 5_000
 GROUPS_MAX = 100
 SECRET_CHARACTERS = range(32, 1_025)
 """The cluster stores a fast hash of a token's secret, which protects only a long one."""
-TOKEN_LISTS = ("services", "exact_services", "read_services", "read_keys", "write_keys", "locks")
+ALL = "*"
+NEVER = "never"
+"""``ALL`` and ``NEVER`` say that a token has no limit. A field that is left out cannot remove one."""
 
 Id = Annotated[str, Meta(pattern=r"\S", max_length=SERVICE_ID_CHARACTERS_MAX)]
 SetName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._/-]*$", max_length=100)]
@@ -230,7 +241,7 @@ class Key(_Definition, frozen=True, kw_only=True):
     """A key. It requires either `value` or `value_base64`."""
 
     key: Annotated[str, _about("Its name.")]
-    value: Annotated[str | Secret | None, _about("Text, which is stored as UTF-8.")] = None
+    value: Annotated[str | Secret | None, _about("Text, which is stored as UTF-8, or the content of a file.")] = None
     value_base64: Annotated[str | None, _about("Any bytes, in Base64.")] = None
     flags: Annotated[int, Meta(ge=0), _about("A number of up to 64 bits that only clients interpret.")] = 0
 
@@ -293,7 +304,7 @@ class Team(_Definition, frozen=True, kw_only=True):
 _Text = Annotated[str, Meta(min_length=1, max_length=1_024)]
 _Url = Annotated[str, Meta(pattern=r"^[!-~]+$", max_length=URL_CHARACTERS_MAX)]
 _Pem = Annotated[str, Meta(max_length=CA_CHARACTERS_MAX)]
-_Limits = Annotated[list[Annotated[str, Meta(min_length=1, max_length=1_025)]], Meta(max_length=100)]
+_Limits = Annotated[list[Annotated[str, Meta(min_length=1, max_length=1_025)]], Meta(max_length=LIST_ENTRIES_MAX)]
 
 
 class Issuer(_Definition, frozen=True, kw_only=True):
@@ -355,13 +366,21 @@ class Token(_Definition, frozen=True, kw_only=True):
     right: Annotated[
         Literal["none", "read", "register", "operate", "admin"], _about("Its permission for services.")
     ] = "none"
-    services: Annotated[_Limits, _about("Limits `register` or `operate` to services with these prefixes.")] = []
-    exact_services: Annotated[_Limits, _about("Like `services`, with whole ids. Without both: all services.")] = []
-    read_services: Annotated[_Limits, _about("Limits reads to these prefixes and its own services.")] = []
+    services: Annotated[
+        _Limits | UnsetType, _about("Limits `register` or `operate` to services with these prefixes; `*` for all.")
+    ] = UNSET
+    exact_services: Annotated[
+        _Limits | UnsetType, _about("Like `services`, with whole ids. A new token without both has all services.")
+    ] = UNSET
+    read_services: Annotated[
+        _Limits | UnsetType, _about("Limits reads to these prefixes and its own services; `*` for all.")
+    ] = UNSET
     read_keys: Annotated[_Limits, _about("Prefixes of the keys that it may read; `*` for all.")] = []
     write_keys: Annotated[_Limits, _about("Prefixes of the keys that it may read and write.")] = []
     locks: Annotated[_Limits, _about("Prefixes of the locks that it may hold.")] = []
-    ends_at: Annotated[str | None, _about("When it expires, such as `2030-01-31T00:00:00Z`. Default: never.")] = None
+    ends_at: Annotated[
+        str | UnsetType, _about("When it expires, such as `2030-01-31T00:00:00Z`, or `never`, as for a new token.")
+    ] = UNSET
     secret: Annotated[str | Secret | None, _about("The secret that its clients send. Default: the stored one.")] = None
     certificate: Annotated[bool, _about("Its clients present a certificate with its name instead.")] = False
     issuer: Annotated[str | None, _about("Its clients present a JWT of this issuer instead.")] = None
@@ -387,27 +406,47 @@ class Token(_Definition, frozen=True, kw_only=True):
         validate_token(token)
         return token
 
+    def with_limits_stated(self) -> Token:
+        """The definition with ``ALL`` and ``NEVER`` for each limit that it could have, and lacks."""
+        stated = replace(self, ends_at=self.ends_at or NEVER)
+        if self.right in WRITERS and not (self.services or self.exact_services):
+            stated = replace(stated, services=[ALL])
+        if self.right in READERS and not self.read_services:
+            stated = replace(stated, read_services=[ALL])
+        return stated
+
     def _stored_list(self, field: str) -> tuple[str, ...]:
+        given = getattr(self, field)
+        if given == [] and (
+            field in ("services", "read_services") or (field == "exact_services" and not self.services)
+        ):
+            # Its last entry may have been commented out, and the stored form of "all services" is an empty list too.
+            others = "services" if field == "exact_services" else field
+            raise InvalidInput(field, f'must not be empty; for all services, write {others} with the one entry "{ALL}"')
+        if field in ("services", "read_services") and ALL in (given or ()):
+            if len(set(given)) > 1 or (field == "services" and self.exact_services):
+                raise InvalidInput(field, f"{ALL} covers all services, so it cannot be combined with others")
+            return ()
         values = []
-        for position, value in enumerate(getattr(self, field)):
+        for position, value in enumerate(given or ()):
             try:
                 if field != "exact_services":
                     value = parse_prefix(value, "exact_services" if field == "services" else "")
                 if field.endswith("services") and not (value := canonical(value)):
-                    raise ValueError("must be a prefix; for all services, leave out the field")
+                    raise ValueError("must not be blank")
             except ValueError as exc:
                 raise InvalidInput(f"{field}[{position}]", str(exc)) from None
             values.append(value)
         return tuple(dict.fromkeys(values))
 
     def _ends_at_ms(self) -> int | None:
-        if self.ends_at is None:
+        if self.ends_at is UNSET or self.ends_at == NEVER:
             return None
         with suppress(ValueError):
             at = datetime.fromisoformat(self.ends_at)
             if at.tzinfo is not None and at.timestamp() >= 1:
                 return round(at.timestamp() * 1000)
-        raise InvalidInput("ends_at", "must be a time after 1970 with its zone, such as 2030-01-31T00:00:00Z")
+        raise InvalidInput("ends_at", "must be a time after 1970 with its zone, such as 2030-01-31T00:00:00Z, or never")
 
     def errors(self) -> Iterator[InvalidInput]:
         proofs = [name for name in ("secret", "certificate", "issuer") if getattr(self, name) not in (None, False)]
@@ -461,6 +500,16 @@ class File(Objects, frozen=True, kw_only=True, rename={"schema": "$schema"}):
 
     schema: Annotated[str | None, _about("The location of the JSON Schema, for editors.")] = None
     set: Annotated[SetName | None, _about("The name of the set. It is enough if one of its files has it.")] = None
+    cluster: Annotated[
+        str | UnsetType, _about("The `cluster_name` of the only cluster that accepts the set. One file is enough.")
+    ] = UNSET
+
+
+def cluster_name_error(name: str) -> str | None:
+    """Why the field ``cluster`` cannot have this value, or None."""
+    if name == DEFAULT_CLUSTER_NAME:
+        return f"{name} is the default name, which tells no clusters apart; give each cluster its own cluster_name"
+    return None if re.fullmatch(NAME, name) else f"must be {NAME_RULE}"
 
 
 class Section(NamedTuple):

@@ -10,6 +10,9 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from artemis.api.common.apply.definitions import Objects, SetName
 from artemis.api.common.keys.undoable import Undoable
 
+WILL_APPLY_HEADER = "x-artemis-will-apply"
+"""Marks the dry run with which an apply begins. It is refused like the apply, so it requires permission to write."""
+
 
 class ApplyRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     set: SetName
@@ -24,7 +27,9 @@ class ApplyRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     variables: dict[str, Annotated[str, Meta(max_length=255)]] | UnsetType = UNSET
     """The variables that the client has resolved, by paths such as ``keys[0].value``."""
     force: bool | UnsetType = UNSET
-    """Discard the staged weights of the rules that change, and lift the refusals for tokens and issuers."""
+    """Accept unknown groups in rules, and lift the refusals for tokens and issuers."""
+    no_tokens: bool | UnsetType = UNSET
+    """The files define nothing, but have an empty list of tokens, so they are meant for a set of tokens."""
 
 
 class Problem(Struct, frozen=True):
@@ -51,6 +56,10 @@ class Change(Struct):
     applied: bool = False
     may_be_secret: bool = True
     """True if the cluster cannot tell whether the old values came from variables."""
+    needs_all: bool = False
+    """It must be requested together with all other definitions of the set."""
+    successor: str | None = None
+    """For the deletion of a token: the token that admits the same clients, so that this is only a new name."""
 
 
 class KeyDeletion(Struct):
@@ -62,12 +71,21 @@ class KeyDeletion(Struct):
 
 class ApplyResult(Struct, kw_only=True):
     succeeded: bool = True
+    """False if there are ``problems``, so that nothing was changed, or if a prune has ``spared`` something."""
     problems: list[Problem] = []
     warnings: list[Problem] = []
     changes: list[Change] = []
     unchanged: int = 0
     unpruned: list[str] = []
     """Objects of the set that have no definition any more."""
+    spared: list[str] = []
+    """The tokens and issuers that a prune has left, because the caller is an admin only through them."""
+    doubts: list[str] = []
+    """Reasons to have the deletions confirmed."""
+    may_apply: bool = True
+    """False if the caller of a dry run lacks a permission that the apply requires. A warning names the first."""
+    cluster: str | None = None
+    """The name of the cluster, if the request has named one. It shows that the node has compared them."""
     more: bool = False
     """The transaction was full. Repeat the request."""
     replayed: bool = False

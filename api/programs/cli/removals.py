@@ -70,7 +70,10 @@ class Notice:
             return
         from artemis.api.programs.cli.apply import formats
 
-        hint(printable(f"{opening} {self.what}. To restore it, save this as a .toml file for artemis apply:"))
+        advice = "To restore it, save this as a .toml file for artemis apply"
+        if any("secret" in each for each in self.definitions):
+            advice += ". Its former secret requires --force"
+        hint(printable(f"{opening} {self.what}. {advice}:"))
         # Not indented, because that would change a value of several lines.
         hint("\n" + formats.dump({self.section: self.definitions}, "toml"))
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import msgspec
 import orjson
+from msgspec.structs import replace
 
 from artemis.api.common.apply.definitions import OBJECTS_MAX, SECTIONS
-from artemis.api.common.apply.messages import ApplyRequest
-from artemis.api.http.auth import credentials_of
+from artemis.api.common.apply.messages import WILL_APPLY_HEADER, ApplyRequest, ApplyResult
+from artemis.api.http.auth import authorize, credentials_of
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import READ_PARAMETERS, read_parameters
@@ -15,7 +16,11 @@ from artemis.api.http.responses import NOT_APPLIED, ApiResponse
 from artemis.api.protocols.admin.common import read_flag, report, wait_for_read, write_context
 from artemis.api.protocols.common.bodies import Fields, decode_body
 from artemis.api.protocols.dialects.parsing import DialectRequest
+from artemis.api.service import operations
+from artemis.api.service.apply.service import Caller
 from artemis.apply.ownership import ObjectRef
+
+_APPLY_CHANGES = replace(operations.APPLY, alternatives=("write-keys",))
 
 
 async def apply(deps: Dependencies, request: DialectRequest) -> ApiResponse:
@@ -23,13 +28,24 @@ async def apply(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     refusal = "If-Match, If-None-Match: must not be sent; an apply has no conditions"
     call = write_context(deps, request, if_conditional=refusal)
     body = decode_body((await request.read_json(deps.settings.body_bytes_max, OBJECTS_MAX)).content, ApplyRequest)
+    is_preview = body.dry_run and WILL_APPLY_HEADER.encode() not in request.raw_headers
+    if not is_preview:
+        authorize(deps.layer.guard, request.scope, _APPLY_CHANGES)
     by = deps.layer.traffic.author(call, body.by, body.reason or f"apply of the set {body.set}", "apply")
-    authorizer, credentials = deps.layer.authorizer, credentials_of(request.scope)
-    admin = authorizer.identify(credentials) if authorizer.is_admin(credentials) else None
-    result = await deps.layer.apply.apply(call, body, by, admin)
+    result = await deps.layer.apply.apply(call, body, Caller(by, credentials_of(request.scope), is_preview))
+    if (cluster := request.summary.cluster) is not None:
+        result.cluster = cluster.decode()
     encoded = request.dialect.encode_success({"result": _verbatim(result)})
-    headers = () if result.succeeded else NOT_APPLIED
-    return ApiResponse(encoded, "success", deps.node.status(), deps.layer.catalog.revision, "linearizable", headers)
+    headers = NOT_APPLIED if result.problems else ()
+    outcome = _outcome_of(result)
+    return ApiResponse(encoded, outcome, deps.node.status(), deps.layer.catalog.revision, "linearizable", headers)
+
+
+def _outcome_of(result: ApplyResult) -> str:
+    """The outcome for the audit log and the metrics."""
+    if any(problem.forbidden for problem in result.problems):
+        return "no-permission"
+    return "bad-request" if result.problems else "success"
 
 
 async def definitions(deps: Dependencies, request: DialectRequest) -> ApiResponse:

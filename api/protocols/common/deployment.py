@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 from artemis.api.common.checks.targets import CheckTarget
 from artemis.api.config.rules import weaknesses
-from artemis.api.config.settings import Config, HttpSettings
+from artemis.api.config.settings import DEFAULT_CLUSTER_NAME, Config, HttpSettings
 from artemis.api.config.sources import ReloadResult
 from artemis.api.config.table import flatten, format_value
 from artemis.api.http.dependencies import Dependencies
@@ -55,6 +55,10 @@ class Deployment:
     """Counts and lists the xDS streams that subscribe to a service."""
     member_queries: MemberQueries | None = None
     """Sends queries to the other members. Set only in the process that runs Raft, not in HTTP workers."""
+
+    @property
+    def cluster_name(self) -> str:
+        return self.properties.get("cluster_name", DEFAULT_CLUSTER_NAME)
 
     @property
     def dns_resolves_hosts(self) -> bool:

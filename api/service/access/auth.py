@@ -117,9 +117,9 @@ class Authorizer:
         credentials: ClientCredentials,
         permission: RequiredPermission,
         resource: str = "",
-        alternative: RequiredPermission | None = None,
+        alternatives: Sequence[RequiredPermission] = (),
     ) -> Principal:
-        """Identify a caller and check that it has ``permission`` or ``alternative``. ``resource`` names the target.
+        """Identify a caller and check that it has ``permission`` or an alternative. ``resource`` names the target.
 
         Raises ``Unauthenticated``, ``PermissionDenied``, or ``Unavailable`` if this node cannot tell yet.
         """
@@ -135,8 +135,11 @@ class Authorizer:
             if enforced:
                 raise
             principal = self.authenticator.anonymous(credentials)
-        if self._admits(principal, permission) or (alternative is not None and self._admits(principal, alternative)):
+        if self._admits(principal, permission):
             return principal
+        for alternative in alternatives:
+            if self._admits(principal, alternative):
+                return principal
         if enforced and (principal.subject is not None or (principal.token is None and credentials.certificate_names)):
             self.authenticator.require_ready()
         message = f"{principal.name} may not do this: it requires {_requirement(permission)}"

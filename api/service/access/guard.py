@@ -54,7 +54,7 @@ def authorize_operation(
     """Authorize a call. Runs at its start, and again whenever a long-lived call may have lost its permission."""
     if operation.permission is None or not authorizer.checks(operation.permission):
         return None
-    principal = authorizer.authorize(credentials, operation.permission, resource, operation.alternative)
+    principal = authorizer.authorize(credentials, operation.permission, resource, operation.alternatives)
     if operation.permission == "operate" and not operation.per_service:
         authorizer.require_all_services(principal, f"call {resource[:RESOURCE_CHARACTERS_MAX]}")
     if operation.read_limit == "refused":
@@ -226,6 +226,11 @@ class Guard:
         if operation.audit_subject and not any(fields.get(name) for name in operation.audit_subject):
             fields = {**fields, "resource": resource}
         self.audit_log.write(operation.name, outcome, fields)
+
+    def audit_included(self, name: str, outcome: str, fields: Mapping[str, object]) -> None:
+        """Write the audit line of a change that was part of a call, as if the operation ``name`` had made it."""
+        if self.audit_log is not None:
+            self.audit_log.write(name, outcome, fields)
 
     # Long-lived calls
 

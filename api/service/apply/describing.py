@@ -74,7 +74,7 @@ class Comparison(NamedTuple):
     fields: Sequence[FieldChange] = ()
     warnings: Sequence[str] = ()
     credentials: Mapping[str, str] = {}
-    """Additional variables to record for check URLs that contain a password (``FilledChecks.credentials``)."""
+    """Further entries of the object's ``Origin``: for check URLs with a password, or for the secret of a token."""
 
 
 def foreign_protocol(record: Record) -> str | None:

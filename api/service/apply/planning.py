@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from msgspec.structs import asdict, replace
 
+from artemis.access.issuers import DeleteIssuer
 from artemis.access.tokens import DeleteToken
 from artemis.api.common.apply.definitions import (
     Definition,
@@ -21,6 +22,7 @@ from artemis.api.common.apply.definitions import (
     Token,
 )
 from artemis.api.common.apply.messages import FieldChange
+from artemis.api.common.apply.references import HIDDEN
 from artemis.api.common.errors import PermissionDenied, Rejected
 from artemis.api.common.text import shown
 from artemis.api.service.access.admin.issuers import IssuerService
@@ -39,6 +41,7 @@ from artemis.api.service.apply.describing import (
     difference,
     foreign_protocol,
 )
+from artemis.api.service.apply.masking import masked, masked_stored, not_compared
 from artemis.api.service.apply.rule_weights import new_split, wanted_weights, without_rolled_back
 from artemis.api.service.apply.variables import (
     FilledChecks,
@@ -114,7 +117,10 @@ class ObjectPlanner:
     ) -> None:
         """``access`` is None unless the caller is an admin. ``force`` accepts unknown groups in rules."""
         self._force = force
-        self._access = access
+        self.access = access
+        self.was_denied_admin = False
+        """Whether the caller was refused something that requires the admin permission."""
+        self._silent_authorizer = services.authorizer.without_log()
         self._is_admin = access is not None
         self._teams = services.teams.visibility(principal)
         self._services = services
@@ -138,20 +144,43 @@ class ObjectPlanner:
                 return replace(ref, region_id=key.region_id)
         return ref
 
-    def authorize(self, ref: ObjectRef) -> None:
-        """Raise ``PermissionDenied`` unless the caller may change this object."""
-        authorizer, principal = self._services.authorizer, self._principal
-        if ref.kind == "key":
-            self._services.keys.authorize(principal, "write-keys", ref.name)
-        elif ref.kind in ("team", *ACCESS_KINDS):
-            if not self._is_admin:
-                raise PermissionDenied(f"changing the {ref.kind} {shown(ref.name)} requires the admin permission")
-        elif denial := authorizer.permission_denial(principal, "operate", "apply anything but keys", None):
-            raise PermissionDenied(denial)
-        elif ref.kind == "failover" and ref.service_id == ALL_SERVICES:
-            authorizer.require_all_services(principal, "set the failover policy *")
-        else:
-            authorizer.require_service(principal, ref.service_id)
+    def denial(self, ref: ObjectRef, *, is_logged: bool = True) -> PermissionDenied | None:
+        """Why the caller may not change this object, or None if it may."""
+        authorizer = self._services.authorizer if is_logged else self._silent_authorizer
+        principal, text = self._principal, None
+        try:
+            if ref.kind == "key":
+                text = authorizer.prefix_denial(principal, "write-keys", ref.name)
+            elif ref.kind in ("team", *ACCESS_KINDS):
+                if not self._is_admin:
+                    self.was_denied_admin |= is_logged
+                    text = f"changing the {ref.kind} {shown(ref.name)} requires the admin permission"
+            elif text := authorizer.permission_denial(principal, "operate", "apply anything but keys", None):
+                pass
+            elif ref.kind == "failover" and ref.service_id == ALL_SERVICES:
+                authorizer.require_all_services(principal, "set the failover policy *")
+            else:
+                authorizer.require_service(principal, ref.service_id)
+        except PermissionDenied as exc:
+            return exc
+        return None if text is None else PermissionDenied(text)
+
+    def may_read(self, ref: ObjectRef) -> bool:
+        """Whether the caller may learn the definition of this object, or that there is none."""
+        if ref.kind != "team":
+            return self.is_visible(ref)
+        team = self._registry.teams.by_name.get(ref.name)
+        if team is None:
+            return self._reads_all_services()
+        return self.is_visible(ref) and self._teams.of(team) == team
+
+    def may_read_all_teams(self) -> bool:
+        keys = self._services.authorizer.visible_prefixes(self._principal, "read-keys")
+        return self._reads_all_services() and "" in keys
+
+    def _reads_all_services(self) -> bool:
+        authorizer = self._services.authorizer
+        return authorizer.may_read_services(self._principal) and authorizer.read_scope(self._principal) is None
 
     def is_visible(self, ref: ObjectRef) -> bool:
         """Whether the caller may learn that this object exists."""
@@ -167,10 +196,6 @@ class ObjectPlanner:
             return team is not None and self._teams.of(team) is not None
         return may_read(authorizer.read_scope(self._principal), ref.service_id)
 
-    def is_in_use(self, ref: ObjectRef) -> bool:
-        """Whether this is the token or the issuer that admits the caller."""
-        return self._access is not None and self._access.is_in_use(ref)
-
     def is_only_verified(self, definition: Definition, ref: ObjectRef) -> bool:
         """Whether this is an unchanged team that the caller may read completely, but not change.
 
@@ -182,7 +207,10 @@ class ObjectPlanner:
         return definition.to_team() == stored == self._teams.of(stored)
 
     async def compare(self, definition: Definition, ref: ObjectRef) -> Comparison:
-        """Compare an object with its definition. Instances must come before rules, which depend on their zones."""
+        """Compare an object with its definition. Instances must come before rules, which depend on their zones.
+
+        If the caller may only read the object, the result reveals no more than that, and must not be committed.
+        """
         match definition:
             case PermanentInstance():
                 return self._instance(definition, ref)
@@ -197,11 +225,11 @@ class ObjectPlanner:
             case Team():
                 return self._team(definition)
             case Issuer():
-                assert self._access is not None
-                return await self._access.issuer(definition)
+                assert self.access is not None
+                return await self.access.issuer(definition)
             case Token():
-                assert self._access is not None
-                return self._access.token(definition)
+                assert self.access is not None
+                return self.access.token(definition)
 
     async def removal(self, ref: ObjectRef) -> Command:
         """The step that deletes an object."""
@@ -221,10 +249,12 @@ class ObjectPlanner:
             case "team":
                 return EditTeams(deletions=(ref.name,))
             case "issuer":
-                assert self._access is not None
-                return self._access.issuer_removal(ref.name)
+                return DeleteIssuer(ref.name)
             case "token":
                 return DeleteToken(ref.name)
+
+    def _is_only_reader(self, ref: ObjectRef) -> bool:
+        return self.denial(ref, is_logged=False) is not None
 
     def _instance(self, definition: PermanentInstance, ref: ObjectRef) -> Comparison:
         registry, validator = self._registry, self._services.validator
@@ -239,23 +269,32 @@ class ObjectPlanner:
         # Reuse stored secrets only if the address is unchanged. Otherwise an apply could redirect them to any host.
         same_address = stored is not None and _address_of(stored) == _address_of(instance)
         secrets = stored_secrets(ref, registry)
-        filled = FilledChecks(definition.checks, stored_checks if same_address else (), secrets)
+        wanted_checks, is_reader = definition.checks, self._is_only_reader(ref)
+        if is_reader:
+            wanted_checks, stored_checks = list(map(masked, wanted_checks)), tuple(map(masked_stored, stored_checks))
+        filled = FilledChecks(wanted_checks, stored_checks if same_address else (), secrets, allow_missing=is_reader)
         checks = [check.to_spec() for check in filled.checks]
         warnings = filled.warnings
+        if is_reader and stored_checks:
+            warnings += not_compared(filled.checks)
 
+        principal = None if is_reader else self._principal
         spec = InstanceSpec(**asdict(instance), permanent=True, checks=checks)
-        checked = validator.check(spec, _POLICY, self._principal) or validator.checked_registration(
-            spec, _POLICY, self._principal, Extras()
+        checked = validator.check(spec, _POLICY, principal) or validator.checked_registration(
+            spec, _POLICY, principal, Extras()
         )
         if isinstance(checked, ItemFailure):
             raise _error_of(checked)
         self._planned.setdefault(ref.service_id, {})[ref.instance_key] = instance
         warnings += [warning.text for warning in value_warnings(instance)]
-        hidden = self._services.hiding_nodes.warnings([(node_name_of(instance), instance.service_id)])
-        warnings += [warning.text for warning in hidden]
+        if not is_reader or self._reads_all_services():  # the node may have only services that the caller cannot read
+            hidden = self._services.hiding_nodes.warnings([(node_name_of(instance), instance.service_id)])
+            warnings += [warning.text for warning in hidden]
 
         old = None if stored is None else describe_instance(stored, stored_checks, self._home_region)
         new = describe_instance(instance, checked.checks, self._home_region)
+        for position, check in filled.unfilled.items():
+            new.checks.insert(position, check)
         fields = difference(old, new, secrets.covers, lambda field: field in unset_variables(definition))
         if record is not None and not record.permanent:
             fields.append(FieldChange("permanent", "false", "true"))
@@ -372,10 +411,13 @@ class ObjectPlanner:
             raise InvalidInput("key", "belongs to a session, which would delete or release it")
         if value is None:
             assert isinstance(definition.value, Secret)
-            if entry is None:
+            if entry is not None:
+                value = entry.value
+                warnings.append(kept_secret(definition.value))
+            elif self._is_only_reader(ref):  # a pull request that adds a secret is planned without it
+                value = HIDDEN.encode()
+            else:
                 raise missing_secret("value", definition.value)
-            value = entry.value
-            warnings.append(kept_secret(definition.value))
         # Rewrite a key that the bridge has mirrored from Consul even if its value matches. Otherwise the bridge would
         # delete it when the original is deleted.
         is_own = entry is not None and not self._registry.keys.is_copy(entry)

@@ -3,396 +3,40 @@
 All definitions are validated first, and the whole result is compared with the quotas. Then the changes are committed as
 one transaction, on the condition that neither their objects nor the set has changed meanwhile. Changes that do not fit
 into the transaction are reported as pending, and the client repeats its request.
-
-At most one set *owns* an object and may prune it. Other sets that define the object *share* it, and one of them
-inherits it when the owner drops it. An object's *origin* records which of its fields came from environment variables.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
-from typing import Literal
+from collections.abc import Sequence
+from typing import NamedTuple
 
 import msgspec
-from msgspec import UNSET, Struct
 
-from artemis.access.tokens import PutToken
-from artemis.api.common.apply.definitions import OBJECTS_MAX, SECTIONS, Definition, label_of
-from artemis.api.common.apply.messages import ApplyRequest, ApplyResult, Change, FieldChange, KeyDeletion, Problem
-from artemis.api.common.coordination.limits import TRANSACTION_BYTES_MAX
-from artemis.api.common.errors import PermissionDenied, Rejected, StateConflict
-from artemis.api.common.text import counted, shown
-from artemis.api.service.access.principal import Principal
-from artemis.api.service.apply.access import AccessPlanner
-from artemis.api.service.apply.describing import Comparison
+from artemis.api.common.apply.definitions import OBJECTS_MAX, SECTIONS
+from artemis.api.common.apply.messages import ApplyRequest, ApplyResult, KeyDeletion
+from artemis.api.service.access.guard import DENIALS
+from artemis.api.service.access.principal import ClientCredentials
+from artemis.api.service.apply.access import AccessPlanner, audit_line
 from artemis.api.service.apply.planning import ObjectPlanner, Services
-from artemis.api.service.apply.variables import secret_capable_fields, stored_secrets, unset_variables
+from artemis.api.service.apply.set_plan import ObjectOperation, SetPlan
 from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.api.service.slicing import HEAVY_BATCH_SIZE, INSTANCE_BYTES, MEDIUM_BATCH_SIZE, Slicer, slices
-from artemis.api.service.teams.usage import gives_names_back, share_warning
-from artemis.api.service.traffic.edit_limits import WRITTEN_BYTES_MAX, written_bytes
-from artemis.api.service.writes.commit import ATTEMPTS_MAX, Outdated, commit, optimistic, update
-from artemis.api.service.writes.refusals import error_for
+from artemis.api.service.writes.commit import ATTEMPTS_MAX, Outdated, commit, update
 from artemis.api.service.writes.retries import earlier_result, idempotency_key
-from artemis.api.service.writes.token_creation import unchanged
-from artemis.apply.ownership import (
-    ABSENT,
-    ACCESS_KINDS,
-    GenerationIs,
-    ObjectIs,
-    ObjectRef,
-    Origin,
-    Ownership,
-    Role,
-    SetEntry,
-    UpdateSet,
-    version_of,
-)
-from artemis.common.overrides import with_advice
 from artemis.deduplication import RequestId
-from artemis.errors import ArtemisError, InvalidInput, Unavailable
-from artemis.keys.model import WriteKeys
-from artemis.outcomes import KeysWritten, RefusalReason, Refused, Transacted
-from artemis.part import Command, Plan, Precondition
+from artemis.errors import InvalidInput, Unavailable
+from artemis.outcomes import KeysWritten, Transacted
 from artemis.registry import Registry
-from artemis.teams.part import EditTeams
-from artemis.traffic.edits import Manage, RoutesAre
 from artemis.traffic.model import Author
-from artemis.transactions import WORK_MAX, Transaction
-
-_OVERHEAD_BYTES = 1_024
-"""An upper bound on the encoded size of a transaction without its operations."""
-_OBSOLETE_ORIGINS_MAX = 100
-"""Most origins of deleted objects that one apply removes."""
-_TOKENS_PER_WORK = 20
-"""Each write of a token copies the table of all tokens. Copying this many counts as one unit of work."""
 
 
-_Holders = tuple[str | None, frozenset[str] | None]
-
-
-class _Operation(Struct):
-    """All that one object adds to the transaction."""
-
-    ref: ObjectRef
-    conditions: list[Precondition]
-    step: Command | None = None
-    role: Role | None = None
-    change: Change | None = None
-    variables: tuple[tuple[str, str], ...] | None = None
-    holders: _Holders = (None, None)
-    """The sets that owned and shared the object when the operation was planned."""
-
-    def entry(self) -> SetEntry:
-        return SetEntry(self.ref, self.role, self.variables)
-
-    def is_empty(self) -> bool:
-        return self.step is None and self.role is None and self.variables is None
-
-
-class _Plan:
-    """The operations that make the state of one moment match a request."""
-
-    def __init__(self, planner: ObjectPlanner, registry: Registry, request: ApplyRequest) -> None:
-        self._registry = registry
-        self._request = request
-        self._ownership = registry.part(Ownership)
-        self._planner = planner
-        self._slicer = Slicer(HEAVY_BATCH_SIZE // 4)
-        self._defined: dict[ObjectRef, str] = {}
-        self._generation = self._ownership.generation
-        self._tokens = registry.tokens
-        self.operations: list[_Operation] = []
-        self.result = ApplyResult()
-
-    async def compute(self) -> None:
-        for section in SECTIONS:
-            for position, definition in enumerate(getattr(self._request.objects, section)):
-                path = f"{section}[{position}]"
-                errors: list[ArtemisError] = list(definition.errors())
-                try:
-                    if not errors:
-                        await self._define(definition, path)
-                except (InvalidInput, PermissionDenied, Rejected, StateConflict) as exc:
-                    errors.append(exc)
-                self.result.problems += [_problem(path, error) for error in errors]
-                await self._slicer.spend(1 + len(msgspec.json.encode(definition)) // (4 * INSTANCE_BYTES))
-        if not self.result.problems:
-            try:
-                await self._review_undefined()
-            except Rejected as exc:
-                self.result.problems.append(_problem("", exc))
-        if not self.result.problems and self._request.prune:
-            await self._end_undefined_shares()
-        if not self.result.problems:
-            await self._remove_obsolete_origins()
-            # The caller's own token comes last, because its change may end the permission for further transactions.
-            self.operations.sort(key=lambda each: (self._planner.is_in_use(each.ref), _order(each)))
-            await self._check_quotas()
-        self.result.succeeded = not self.result.problems
-        if self.result.succeeded:
-            self.result.changes = [each.change for each in self.operations if each.change is not None]
-
-    async def _define(self, definition: Definition, path: str) -> None:
-        request, ref = self._request, self._planner.locate(definition)
-        if ref in self._defined:
-            raise Rejected(f"{label_of(ref)} is defined twice")
-        self._defined[ref] = path
-        if self._planner.is_only_verified(definition, ref):
-            self.result.unchanged += 1
-            return
-        self._planner.authorize(ref)
-        conditions = self._conditions(ref)  # before the comparison, during which the state may change
-        version = version_of(ref, self._registry)
-        comparison = await self._planner.compare(definition, ref)
-        self._check_size(comparison)
-        self.result.warnings += [Problem(path, f"{label_of(ref)}: {text}") for text in comparison.warnings]
-
-        step, owner = comparison.step, self._ownership.owners.get(ref)
-        exists, is_own = version != ABSENT, owner == request.set
-        if step is not None and exists and owner is not None and not is_own and not request.adopt:
-            raise Rejected(f"{label_of(ref)} belongs to the set {shown(owner)}; to move it to this one, use --adopt")
-        operation = _Operation(ref, conditions, step, holders=self._holders(ref))
-        if step is not None:
-            may_be_secret = stored_secrets(ref, self._registry).is_unknown
-            action: Literal["create", "update"] = "update" if exists else "create"
-            operation.change = Change(action, label_of(ref), comparison.fields, path, may_be_secret=may_be_secret)
-        elif request.adopt and not is_own:
-            operation.change = Change("adopt", label_of(ref), [FieldChange("set", owner, request.set)], path)
-        else:
-            self.result.unchanged += 1
-
-        if is_own:
-            # Record the new version even without a change: someone may have edited the object to what the files now
-            # say.
-            if step is not None or self._ownership.applied_version(ref) != version:
-                operation.role = "own"
-        elif request.adopt:
-            operation.role = "adopt"
-        elif not exists:
-            operation.role = "own"
-        elif request.set not in self._ownership.sharers.get(ref, ()):
-            self._begin_to_share(operation, owner, path)
-
-        variables = self._variables(definition, ref, path, comparison)
-        if variables is not None and (operation.change or not self._is_recorded(ref, Origin(version, variables))):
-            operation.variables = variables
-        if not operation.is_empty():
-            self.operations.append(operation)
-
-    def _is_recorded(self, ref: ObjectRef, origin: Origin) -> bool:
-        """Whether the stored origin of an unchanged object needs no update.
-
-        A set that only shares the object updates the origin only to mark more fields as secret.
-        """
-        stored = self._ownership.origins.get(ref)
-        if stored is None or stored.version != origin.version:
-            return False
-        if self._ownership.owners.get(ref) in (None, self._request.set):
-            return stored == origin
-        return dict(origin.variables).keys() <= dict(stored.variables).keys()
-
-    def _begin_to_share(self, operation: _Operation, owner: str | None, path: str) -> None:
-        operation.role = "share"
-        if owner is not None:
-            text = f"{label_of(operation.ref)}: the set {shown(owner)} defines it too, and owns it"
-            self.result.warnings.append(Problem(path, text))
-
-    def _variables(
-        self, definition: Definition, ref: ObjectRef, path: str, comparison: Comparison
-    ) -> tuple[tuple[str, str], ...] | None:
-        """The variables to record for an object. None if they are unknown, or if it has no field for one."""
-        resolved = self._request.variables
-        if resolved is UNSET:
-            return None
-        fields = [field for field, _ in secret_capable_fields(definition)]
-        if not fields and ref not in self._ownership.origins:
-            return None
-        variables = {field: resolved[f"{path}.{field}"] for field in fields if f"{path}.{field}" in resolved}
-        return tuple(sorted({**variables, **unset_variables(definition), **comparison.credentials}.items()))
-
-    def _holders(self, ref: ObjectRef) -> _Holders:
-        return self._ownership.owners.get(ref), self._ownership.sharers.get(ref)
-
-    def _conditions(self, ref: ObjectRef) -> list[Precondition]:
-        conditions: list[Precondition] = [ObjectIs(ref, version_of(ref, self._registry))]
-        if ref.kind == "rule":  # its edits also depend on the groups of the service
-            conditions.append(RoutesAre(ref.service_id, self._registry.traffic.routing.checksum_of(ref.service_id)))
-        elif ref.kind == "token":  # its version leaves out the secret
-            conditions.append(unchanged(ref.name, self._registry.tokens.get(ref.name)))
-        return conditions
-
-    def _check_size(self, comparison: Comparison) -> None:
-        if comparison.step is None or isinstance(comparison.step, EditTeams):  # validation bounds the size of a team
-            return
-        transaction = Transaction((), (comparison.step,))
-        if self._registry.refusal(transaction) == "instance-size":
-            raise error_for(Refused(0, "instance-size"), transaction, self._registry)
-        if len(msgspec.msgpack.encode(transaction)) > TRANSACTION_BYTES_MAX * 3 // 4:
-            raise Rejected("is too large for one write")
-
-    async def _review_undefined(self) -> None:
-        """Decide on the objects that the set owns and no longer defines."""
-        request, result = self._request, self.result
-        owned = dict(self._ownership.sets.get(request.set, {}))
-        # Adding an object to a set requires permission for all its objects. Otherwise one team could add to another
-        # team's set, and make that team's next --prune fail.
-        is_extended = any(each.role in ("own", "adopt") and each.ref not in owned for each in self.operations)
-        # The same holds for sharing an object, because the set may inherit it later.
-        new_shares = [each for each in self.operations if each.role == "share"]
-        removed = []
-        for ref, recorded in owned.items():
-            await self._slicer.spend()
-            if ref in self._defined:
-                continue
-            version, label = version_of(ref, self._registry), label_of(ref)
-            stays = version != ABSENT and not request.prune
-            try:
-                if is_extended or new_shares or not stays:
-                    self._planner.authorize(ref)
-            except PermissionDenied as exc:
-                if version == ABSENT:
-                    continue
-                if is_extended or not stays:
-                    result.problems.append(self._foreign_object(ref, exc))
-                    return
-                for each in new_shares:
-                    each.role = None
-                new_shares = []
-                self.operations = [each for each in self.operations if not each.is_empty()]
-                text = f"{self._foreign_object(ref, exc).message}; until then, other sets can prune what it defines"
-                result.warnings.append(Problem("", text))
-            if stays:
-                result.unpruned += [label] if self._planner.is_visible(ref) else []
-                continue
-            if self._planner.is_in_use(ref):
-                text = f"{label} is not pruned, because this apply uses it; prune it with another token"
-                result.warnings.append(Problem("", text))
-                continue
-            operation = _Operation(ref, [ObjectIs(ref, version)], role="leave", holders=self._holders(ref))
-            if version == recorded and (sharers := self._ownership.sharers.get(ref)):
-                text = f"{label} is not pruned, because the set {shown(min(sharers))} defines it too, and takes it over"
-                result.warnings.append(Problem("", text))
-            elif version == recorded:
-                operation.step, operation.change = await self._planner.removal(ref), Change("delete", label)
-                removed.append(ref)
-            elif version != ABSENT:
-                text = f"{label} was changed since the last apply, so it is not pruned, and leaves the set"
-                result.warnings.append(Problem("", text))
-            self.operations.append(operation)
-        # Files that share no service and no directory of keys with the set are probably the wrong ones.
-        if removed and not request.prune_all and set(map(_topic, owned)).isdisjoint(map(_topic, self._defined)):
-            text = (
-                f"--prune would delete {counted(len(removed), 'object')} of the set {shown(request.set)}, such as "
-                f"{label_of(removed[0])}, and the files define nothing related; if that is intended, use --prune-all"
-            )
-            result.problems.append(Problem("", text))
-
-    async def _end_undefined_shares(self) -> None:
-        """Stop sharing the objects that the files no longer define.
-
-        Runs only with ``prune``, because otherwise the files may be just a part of the set.
-        """
-        for ref in list(self._ownership.shares.get(self._request.set, ())):
-            await self._slicer.spend()
-            if ref not in self._defined:
-                with contextlib.suppress(PermissionDenied):  # another team uses the same name for its set
-                    self._planner.authorize(ref)
-                    self.operations.append(_Operation(ref, [], role="leave", holders=self._holders(ref)))
-
-    async def _remove_obsolete_origins(self) -> None:
-        """Remove the origins of objects that were deleted after leaving their set, if this apply writes anyway."""
-        ownership = self._ownership
-        if not self.operations:
-            return
-        obsolete: list[ObjectRef] = []
-        async for chunk in slices(list(ownership.origins), MEDIUM_BATCH_SIZE):
-            unowned = [ref for ref in chunk if ref not in ownership.owners and ref not in self._defined]
-            obsolete += [ref for ref in unowned if ownership.has_obsolete_origin(ref, version_of(ref, self._registry))]
-        self.operations += [_Operation(ref, [], holders=self._holders(ref)) for ref in obsolete[:_OBSOLETE_ORIGINS_MAX]]
-
-    def _foreign_object(self, ref: ObjectRef, denial: PermissionDenied) -> Problem:
-        """The problem that the set owns an object which the caller may not change."""
-        if self._planner.is_visible(ref):
-            what = f"{label_of(ref)}: {denial.message}"
-        else:
-            what = "an object that this token may not read"
-        if self._request.prune:
-            return Problem("", f"cannot prune {what}", forbidden=True)
-        text = f"choose another name than {shown(self._request.set)} for this set, because that set owns {what}"
-        return Problem("", text, forbidden=True)
-
-    async def _check_quotas(self) -> None:
-        plan = Plan()
-        if reason := await self._refusal(plan):
-            error = error_for(Refused(0, reason), Transaction((), ()), self._registry)
-            self.result.problems.append(Problem("", error.message))
-        elif warning := self._unowned_share_warning(plan):
-            self.result.warnings.append(Problem("", f"with these changes, {warning}"))
-
-    def _unowned_share_warning(self, plan: Plan) -> str | None:
-        """The warning if the operations give names back to ``NO_TEAM``, and leave its share nearly used up."""
-        if plan.new_accounts is None:
-            return None
-        teams = self._registry.teams.by_name
-        edits = {each.ref.name: each.step for each in self.operations if isinstance(each.step, EditTeams)}
-        stored = [team for edit in edits.values() for team in edit.puts]
-        if not gives_names_back([teams[name] for name in edits if name in teams], stored):
-            return None
-        accounts = plan.new_accounts()
-        return share_warning(plan.growth(accounts, self._registry).applied_to(accounts.unowned))
-
-    async def _refusal(self, plan: Plan) -> RefusalReason | None:
-        """Add all operations to ``plan``. Returns why the cluster would refuse them as one transaction, or None.
-
-        This is only a precheck: the state machine checks each batch again when it is applied.
-        """
-        slicer = Slicer(MEDIUM_BATCH_SIZE)
-        # The teams are planned together, because a name may move from one to another.
-        of_teams = [each for each in self.operations if isinstance(each.step, EditTeams)]
-        others = [[each] for each in self.operations if not isinstance(each.step, EditTeams)]
-        for operations in (of_teams, *others):
-            for step in self.transaction(operations).steps:
-                if reason := self._registry.plan(step, plan):
-                    return reason
-                await slicer.spend(1 + step.work())
-        return plan.refusal(self._registry)
-
-    def first_batch(self) -> list[_Operation]:
-        """As many operations as fit into one transaction.
-
-        Deletions come after other changes, so an object is deleted only once its replacement exists.
-        """
-        work, size, written = 2, _OVERHEAD_BYTES, 0
-        for count, each in enumerate(self.operations):
-            work += len(each.conditions) + 1 + (0 if each.step is None else each.step.work())
-            size += len(msgspec.msgpack.encode((each.entry(), each.conditions, each.step)))
-            if isinstance(each.step, Manage):
-                written += written_bytes(each.step, self._registry.traffic)
-            if each.ref.kind == "token" and each.step is not None:
-                work += (len(self._tokens) + count) // _TOKENS_PER_WORK
-            if count and (work > WORK_MAX or size > TRANSACTION_BYTES_MAX or written > WRITTEN_BYTES_MAX):
-                return self.operations[:count]
-        return self.operations
-
-    def is_outdated(self, operations: Sequence[_Operation] = ()) -> bool:
-        """Whether another apply has changed this set, or the sets that hold the objects of these operations."""
-        if self._ownership.may_have_changed(self._request.set, self._generation):
-            return True
-        # Another apply may have given the same secret to another token.
-        if self._registry.tokens is not self._tokens and any(isinstance(each.step, PutToken) for each in operations):
-            return True
-        return any(each.holders != self._holders(each.ref) for each in operations)
-
-    def transaction(self, operations: Sequence[_Operation]) -> Transaction:
-        """The transaction for these operations. It fails if any set changes after this call."""
-        generation = GenerationIs(self._ownership.generation)
-        conditions = [generation, *(one for each in operations for one in each.conditions)]
-        steps = [*_merged([each.step for each in operations if each.step is not None])]
-        ownership = UpdateSet(self._request.set, tuple(each.entry() for each in operations))
-        return optimistic((*steps, ownership), conditions)
+class Caller(NamedTuple):
+    by: Author
+    credentials: ClientCredentials
+    """They tell whether the caller is an admin, also in an access mode without ``CallContext.principal``."""
+    is_preview: bool
+    """It only wants a dry run, for which it is enough to be able to read the objects."""
 
 
 class ApplyService:
@@ -402,11 +46,8 @@ class ApplyService:
         self._node = node
         self._services = services
 
-    async def apply(self, call: CallContext, request: ApplyRequest, by: Author, admin: Principal | None) -> ApplyResult:
-        """Validate, compare and commit. Problems with the definitions are returned; all other errors are raised.
-
-        ``admin``: the caller, if it is an admin. Unlike ``call.principal``, that is known in every access mode.
-        """
+    async def apply(self, call: CallContext, request: ApplyRequest, caller: Caller) -> ApplyResult:
+        """Validate, compare and commit. Problems with the definitions are returned; all other errors are raised."""
         node = self._node
         call.describe = lambda: {"set": request.set, "by": request.by, "dry_run": request.dry_run}
         if sum(len(getattr(request.objects, section)) for section in SECTIONS) > OBJECTS_MAX:
@@ -416,37 +57,40 @@ class ApplyService:
         # step gets all the time that is left now.
         call.deadline = call.deadline.remaining(node)
         key = None if request.dry_run else idempotency_key(call.request_id, ("apply", msgspec.json.encode(request)))
-        return await update(node, call, lambda: self._attempt(call, request, by, key, admin))
+        return await update(node, call, lambda: self._attempt(call, request, caller, key))
 
     async def _attempt(
-        self, call: CallContext, request: ApplyRequest, by: Author, key: RequestId | None, admin: Principal | None
+        self, call: CallContext, request: ApplyRequest, caller: Caller, key: RequestId | None
     ) -> ApplyResult:
         registry = self._node.registry
         is_replay = earlier_result(self._node, key) is not None
+        call.included_lines = ()
         services, force = self._services, request.force is True
-        access = None
-        if admin is not None:
-            authenticator, now_ms = services.authorizer.authenticator, services.clock.now_ms()
-            access = AccessPlanner(registry, authenticator, services.issuers, call, admin, now_ms=now_ms, force=force)
-        planner = ObjectPlanner(services, registry, call.principal, by, access, force=force)
-        plan = _Plan(planner, registry, request)
+        access = self._access_planner(call, request, caller.credentials)
+        planner = ObjectPlanner(services, registry, call.principal, caller.by, access, force=force)
+        plan = SetPlan(planner, registry, request, is_preview=caller.is_preview)
         await plan.compute()
+        if planner.was_denied_admin and plan.result.problems:
+            with contextlib.suppress(*DENIALS):  # logs and counts the denial, as for the routes that require admin
+                services.authorizer.authorize(caller.credentials, "admin", "/api/apply")
         # Planning yields, so a concurrent apply of this set may have made the plan inconsistent. A dry run tolerates
         # that, because it only reports on each object separately.
         if self._node.registry is not registry or (plan.is_outdated() and not request.dry_run):
             raise Outdated
         result = plan.result
         if is_replay:
-            if not result.succeeded:
+            if result.problems:
                 raise Unavailable("an earlier attempt was applied, and the cluster has changed since", definite=False)
             result.replayed, result.more = True, bool(plan.operations)
-        if is_replay or request.dry_run or not result.succeeded or not plan.operations:
+        if is_replay or request.dry_run or result.problems or not plan.operations:
             return result
 
         batch = plan.first_batch()
         changes = [each.change for each in batch if each.change is not None]
         described = {**call.describe(), "changes": [f"{each.action} {each.object}" for each in changes]}
         call.describe = lambda: described
+        lines = filter(None, (audit_line(each.step, registry) for each in batch))
+        call.included_lines = [(name, {**fields, "set": request.set}) for name, fields in lines]
         for step in (await self._commit(call, registry, plan, batch, key)).outcomes:
             if isinstance(step, KeysWritten) and step.deleted:
                 result.key_deletion = KeyDeletion(step.revision, self._services.keys.undoable(step.revision))
@@ -455,8 +99,33 @@ class ApplyService:
         result.more = len(batch) < len(plan.operations)
         return result
 
+    def _access_planner(
+        self, call: CallContext, request: ApplyRequest, credentials: ClientCredentials
+    ) -> AccessPlanner | None:
+        """The planner of tokens and issuers. None unless the caller is an admin."""
+        services, authorizer = self._services, self._services.authorizer
+        if not authorizer.is_admin(credentials):
+            return None
+        variables = request.variables or {}
+        paths = {token.name: f"tokens[{position}].secret" for position, token in enumerate(request.objects.tokens)}
+        return AccessPlanner(
+            self._node.registry,
+            authorizer.authenticator,
+            services.issuers,
+            call,
+            authorizer.identify(credentials),
+            {name: variables[path] for name, path in paths.items() if path in variables},
+            now_ms=services.clock.now_ms(),
+            force=request.force is True,
+        )
+
     async def _commit(
-        self, call: CallContext, registry: Registry, plan: _Plan, batch: Sequence[_Operation], key: RequestId | None
+        self,
+        call: CallContext,
+        registry: Registry,
+        plan: SetPlan,
+        batch: Sequence[ObjectOperation],
+        key: RequestId | None,
     ) -> Transacted:
         """Commit a batch, or raise ``Outdated``.
 
@@ -471,42 +140,3 @@ class ApplyService:
             with contextlib.suppress(Outdated):
                 return await commit(self._node, call, transaction, Transacted, key)
         raise Outdated
-
-
-def _order(operation: _Operation) -> int:
-    """The sort key of an operation, which matters if the operations take several transactions.
-
-    Teams come first, because their shares apply to the rest, and give up names before others take them. Ownership
-    bookkeeping comes last, so that the real changes fit into as few transactions as possible.
-    """
-    if operation.change is None:
-        return 4
-    if not isinstance(operation.step, EditTeams):
-        return 3
-    return ("delete", "update", "create").index(operation.change.action)
-
-
-def _merged(steps: Sequence[Command]) -> Iterator[Command]:
-    """The steps, with one for all teams, and one for all keys, so that watchers see those at a single revision."""
-    if edits := [step for step in steps if isinstance(step, EditTeams)]:
-        puts = tuple([team for step in edits for team in step.puts])
-        yield EditTeams(puts, tuple([name for step in edits for name in step.deletions]))
-    yield from (step for step in steps if not isinstance(step, WriteKeys | EditTeams))
-    if writes := [write for step in steps if isinstance(step, WriteKeys) for write in step.operations]:
-        yield WriteKeys(tuple(writes))
-
-
-def _topic(ref: ObjectRef) -> tuple[str, str]:
-    if ref.kind in ("team", *ACCESS_KINDS):
-        return ref.kind, ref.name
-    return ("key", ref.name.rpartition("/")[0]) if ref.kind == "key" else ("service", ref.service_id)
-
-
-def _problem(path: str, error: ArtemisError) -> Problem:
-    # A problem has no reason code, and only the command shows it.
-    text = with_advice(error.rule if isinstance(error, InvalidInput) else error.message, error.reason_code, "command")
-    if not isinstance(error, InvalidInput):
-        return Problem(path, text, isinstance(error, PermissionDenied))
-    if error.field == "instance":  # the definition as a whole
-        return Problem(path, text)
-    return Problem(f"{path}.{error.field}", text)

@@ -49,10 +49,12 @@ class StoredSecrets(NamedTuple):
 def stored_secrets(ref: ObjectRef, registry: Registry) -> StoredSecrets:
     ownership = registry.part(Ownership)
     origin = ownership.origins.get(ref)
-    applied_version = ownership.applied_version(ref)
+    version, applied_version = version_of(ref, registry), ownership.applied_version(ref)
+    if ref.kind == "instance" and version != applied_version:
+        applied_version = None  # its checks are those of a later registration
     if origin is None:
         return StoredSecrets({}, is_current=False, is_unknown=applied_version is not None)
-    is_current = origin.version == version_of(ref, registry)
+    is_current = origin.version == version
     is_unknown = not is_current and applied_version not in (None, origin.version)
     return StoredSecrets(dict(origin.variables), is_current, is_unknown)
 
@@ -85,8 +87,18 @@ def missing_secret(field: str, secret: Secret) -> InvalidInput:
 class FilledChecks:
     """The checks of an instance, with stored values in place of unset variables. Raises ``InvalidInput``."""
 
-    def __init__(self, wanted: Sequence[Check], stored: Sequence[CheckDefinition], secrets: StoredSecrets) -> None:
+    def __init__(
+        self,
+        wanted: Sequence[Check],
+        stored: Sequence[CheckDefinition],
+        secrets: StoredSecrets,
+        *,
+        allow_missing: bool = False,
+    ) -> None:
+        """``allow_missing``: for a plan that is never applied, a variable needs no stored value."""
         self.checks: list[Check] = []
+        self.unfilled: dict[int, Check] = {}
+        """The checks that are not in ``checks`` because they lack a value, by position."""
         self.warnings: list[str] = []
         self.credentials: dict[str, str] = {}
         """Additional ``Variables`` to record, for the URLs that have a password."""
@@ -98,7 +110,12 @@ class FilledChecks:
         if any(map(_unset_in, wanted)):
             self._match()
         for position, check in enumerate(wanted):
-            self.checks.append(self._filled(position, check))
+            try:
+                self.checks.append(self._filled(position, check))
+            except InvalidInput:
+                if not allow_missing:
+                    raise
+                self.unfilled[position] = check
 
     def _match(self) -> None:
         for is_same in _has_same_variables, _is_equal, _has_same_name, _looks_same, _has_same_url:

@@ -62,6 +62,39 @@ def test_the_audit_log_has_each_change_and_refusal_and_no_secret(tmp_path: Path)
     assert not any(each in (tmp_path / "audit").read_text() for each in (secret, made))
 
 
+def test_an_apply_logs_tokens_and_refusals_as_the_token_routes_do(tmp_path: Path) -> None:
+    def apply(secret, *tokens):
+        body = {"set": "access", "objects": {"tokens": tokens}, "prune_all": True, "prune": True}
+        return site.ask("/api/apply", body, **bearer(secret))
+
+    site = Site(audit=(audit := audited(tmp_path)))
+    operator, admin, reader = map(site.token, ("operate", "admin", "read"))
+    ci = {"name": "ci", "right": "register", "services": ["shop-"], "secret": "s3cret" * 6}
+    promoted = {"name": "ci", "right": "admin"}
+    apply(operator, promoted)
+    assert apply(reader).status_code == 403
+    for tokens in [ci], [promoted], []:
+        apply(admin, *tokens)
+    audit.close()
+    found = lines(tmp_path)
+    assert [(line["operation"], line["outcome"]) for line in found[:4]] == [
+        ("access", "refused"),
+        ("apply", "no-permission"),
+        ("access", "refused"),
+        ("apply", "http-403"),
+    ]
+    assert found[0]["message"] == "token operate may not do this: it requires the admin permission (/api/apply)"
+    expected = [
+        {"operation": "create-token", "created": "ci", "right": "register", "services": ["shop-"]},
+        {"operation": "update-token", "updated": "ci", "right": "admin"},
+        {"operation": "delete-token", "deleted": "ci"},
+    ]
+    common = {"outcome": "success", "applied": "applied", "token": "admin", "address": STRANGER, "set": "access"}
+    for line, fields in zip(found[4::2], expected, strict=True):
+        assert line.items() >= (fields | common).items()
+    assert "s3cret" not in (tmp_path / "audit").read_text()
+
+
 def test_audit_files_have_a_limited_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit_log, "FILE_BYTES", 400)
     audit = audited(tmp_path)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
@@ -18,9 +18,12 @@ from artemis.api.programs.cli.changes import user_name
 from artemis.api.programs.cli.options import CliCommand, options, service_prefix, single_option
 from artemis.api.programs.cli.output import EXIT_USAGE, CommandError, hint, printable, show, warn
 from artemis.api.programs.cli.progress import DELAY_S, progress_bar
-from artemis.api.programs.cli.streams import STANDARD
+from artemis.api.programs.cli.streams import STANDARD, input_name, read_input
 from artemis.api.programs.repeatable_options import repeatable_option
 from artemis.errors import ArtemisError
+
+if TYPE_CHECKING:
+    from artemis.api.programs.cli.apply.files import FileSet
 
 
 def _set_name(text: str) -> str:
@@ -47,9 +50,14 @@ def _print_schema(context: click.Context, _option: click.Parameter, is_given: bo
     "paths",
     metavar="PATH",
     required=True,
-    help="A file, or a directory to read recursively.",
+    help="A file, a directory to read recursively, or - for standard input.",
 )
-@click.option("--dry-run", is_flag=True, help="Only show the difference. The exit code is 1 if there is one.")
+@click.option("--check", is_flag=True, help="Only validate the files, without a cluster or their variables.")
+@click.option(
+    "--dry-run",
+    is_flag=True,
+    help="Only show the difference. The exit code is 1 if there is one. A token that can read the objects is enough.",
+)
 @click.option("--prune", is_flag=True, help="Delete the objects that this set owns and its files no longer define.")
 @click.option(
     "--prune-all", is_flag=True, help="Prune even if the files are empty, incomplete or unrelated to the set."
@@ -59,8 +67,8 @@ def _print_schema(context: click.Context, _option: click.Parameter, is_given: bo
     "--force",
     is_flag=True,
     help="Keep the stored value where a variable is empty or unset, accept a carriage return in a variable, "
-    "give most of a rule's weight to unknown groups, and make the changes to tokens and issuers that their own "
-    "commands make only with --force.",
+    "give most of a rule's weight to unknown groups, make a revoked secret valid again, and make the changes to "
+    "tokens and issuers that their own commands make only with --force.",
 )
 @single_option(
     "--set",
@@ -76,7 +84,9 @@ def _print_schema(context: click.Context, _option: click.Parameter, is_given: bo
 @click.option(
     "--schema", is_flag=True, is_eager=True, expose_value=False, callback=_print_schema, help="Print the JSON Schema."
 )
-def apply(paths: tuple[str, ...], set_name: str | None, by: str | None, yes: bool, force: bool, **flags: Any) -> int:
+def apply(
+    paths: tuple[str, ...], set_name: str | None, by: str | None, check: bool, yes: bool, force: bool, **flags: Any
+) -> int:
     """Create and update instances, rules, primaries, failover policies, keys, teams, issuers and tokens from files.
 
     All files are validated first: if one has an error, nothing changes. The files of one apply form a set, and the
@@ -86,31 +96,17 @@ def apply(paths: tuple[str, ...], set_name: str | None, by: str | None, yes: boo
     """
     from artemis.api.common.apply.definitions import Objects
     from artemis.api.common.apply.messages import ApplyRequest
-    from artemis.api.programs.cli.apply.files import FileError, FileSet
-    from artemis.api.programs.cli.apply.run import Run, fail_with
+    from artemis.api.programs.cli.apply.run import Run
 
-    if not all(paths):  # an unset shell variable must not mean the current directory
-        raise click.BadParameter("must not be empty", param_hint="--file")
-    with progress_bar("Reading the files", is_measured=False, delay_s=DELAY_S):
-        files = FileSet([Path(each) for each in paths], os.environ)
-    for ignored in files.ignored[:10]:
-        warn(f"{ignored} is ignored, because it does not end in .toml, .yaml, .yml or .json.")
-    for warning in files.warnings:
-        warn(str(warning))
-    if files.set_source is not None and set_name not in (None, files.set_name):
-        files.errors.append(files.set_source.error("", f"is {files.set_name!r}, but --set is {set_name!r}"))
-    if flags["prune"] and not flags["prune_all"]:
-        message = "is empty, and may have lost its content; delete it before pruning"
-        files.errors += [FileError(str(file), None, "", message) for file in files.blank]
-    if files.errors:
-        fail_with(files.errors)
-    if not files.files and not flags["prune_all"]:
-        raise CommandError(f"{', '.join(paths)}: has no TOML, YAML or JSON file; nothing was changed", EXIT_USAGE)
-
+    if check and flags["dry_run"]:
+        raise click.UsageError("--check needs no cluster, so it excludes --dry-run")
+    files = _read_files(
+        paths, {} if check else os.environ, set_name, prune=flags["prune"], prune_all=flags["prune_all"]
+    )
     flags["prune"] = flags["prune"] or flags["prune_all"]
-    name = set_name or files.set_name
+    name = files.names["set"].value if "set" in files.names else set_name
     if name is None:
-        name = _default_name(Path(paths[0]))
+        name = _default_name(paths[0])
         if flags["prune"]:
             # The default name is not unique: two teams may both have a directory named config, and would prune each
             # other's objects.
@@ -118,12 +114,54 @@ def apply(paths: tuple[str, ...], set_name: str | None, by: str | None, yes: boo
                 f"--prune requires the name of the set, in --set or in the field set of a file. Without one, these "
                 f"files were applied as the set {name!r}, like any others in a file or directory of that name"
             )
+    if check:
+        count = len(files.sources)
+        show({"set": name, "objects": count}, [f"set {name}: {counted(count, 'object')}, no errors"])
+        return 0
     objects = Objects(**files.definitions)  # type: ignore[arg-type]
+    if "tokens" in files.empty_sections and not files.sources and not flags["prune_all"]:
+        flags["no_tokens"] = True
     request = ApplyRequest(set=name, objects=objects, by=by or user_name(), **flags)
     return Run(files, request, yes=yes, force=force).execute()
 
 
-def _default_name(path: Path) -> str:
+def _read_files(
+    paths: Sequence[str], environment: Mapping[str, str], set_name: str | None, *, prune: bool, prune_all: bool
+) -> FileSet:
+    """Parse and validate the files, and print their warnings. Raises ``CommandError``."""
+    from artemis.api.programs.cli.apply.files import FileError, FileSet
+    from artemis.api.programs.cli.apply.run import fail_with
+    from artemis.api.programs.cli.apply.scanning import FILE_BYTES_MAX
+
+    if not all(paths):  # an unset shell variable must not mean the current directory
+        raise click.BadParameter("must not be empty", param_hint="--file")
+    stdin = read_input(STANDARD, FILE_BYTES_MAX) if STANDARD in paths else None
+    with progress_bar("Reading the files", is_measured=False, delay_s=DELAY_S):
+        files = FileSet([Path(each) for each in paths if each != STANDARD], environment, stdin)
+    for ignored in files.ignored[:10]:
+        warn(f"{ignored} is ignored, because it does not end in .toml, .yaml, .yml or .json.")
+    for warning in files.warnings:
+        warn(str(warning))
+    if (named := files.names.get("set")) and set_name not in (None, named.value):
+        files.errors.append(named.source.error("", f"is {named.value!r}, but --set is {set_name!r}"))
+    for file in files.blank:
+        if prune_all:
+            break
+        if file == input_name(STANDARD):
+            files.errors.append(FileError(file, None, "", "is empty; did the command that writes it fail?"))
+        elif prune:
+            message = "is empty, and may have lost its content; delete it before pruning"
+            files.errors.append(FileError(file, None, "", message))
+    if files.errors:
+        fail_with(files.errors)
+    if not files.files and not prune_all:
+        raise CommandError(f"{', '.join(paths)}: has no TOML, YAML or JSON file; nothing was changed", EXIT_USAGE)
+    return files
+
+
+def _default_name(path: str) -> str:
+    if path == STANDARD:
+        return "stdin"
     absolute = Path(os.path.abspath(path))
     name = absolute.name if absolute.is_dir() else absolute.stem
     return re.sub(r"[^A-Za-z0-9._-]+", "-", name).lstrip("._-")[:100] or "default"
@@ -146,6 +184,7 @@ def _default_name(path: Path) -> str:
 @click.option(
     "--with-values", is_flag=True, help="Write the values of keys and URLs that came from variables, not references."
 )
+@click.option("--with-access", is_flag=True, help="Also write the issuers and tokens, without secrets. For admins.")
 def export(
     directory: Path | None,
     format_name: str | None,
@@ -153,12 +192,13 @@ def export(
     key_prefixes: tuple[str, ...],
     set_name: str | None,
     with_values: bool,
+    with_access: bool,
 ) -> None:
     """Write the permanent instances, rules, primaries, failover policies, keys and teams as files for artemis apply.
 
     DIRECTORY gets a file for each kind. Without it, or with -, one file goes to stdout. With --service or --keys, only
     what they name is exported. Check headers, check URLs with a query, and values that came from environment variables
-    are written as references to variables. An admin also gets the issuers and tokens, without their secrets.
+    are written as references to variables.
 
     Example: artemis export registry --format yaml --service orders --keys config/orders/
     """
@@ -179,10 +219,15 @@ def export(
     api_client.allow_long_requests()
     collected = Export()
     for section in SECTIONS:
-        if section in ("teams", "issuers", "tokens") and (services or key_prefixes):
-            continue
-        prefixes = key_prefixes if section == "keys" else [prefix.lower() for prefix in services]
-        for page in _read_section(section, list(prefixes) if services or key_prefixes else [""]):
+        if section in ("issuers", "tokens"):
+            prefixes = [""] if with_access else []
+        elif not services and not key_prefixes:
+            prefixes = [""]
+        elif section == "teams":
+            prefixes = []
+        else:
+            prefixes = list(key_prefixes) if section == "keys" else [prefix.lower() for prefix in services]
+        for page in _read_section(section, prefixes):
             collected.add(section, page)
             for sentence in page["skipped"]:
                 warn(f"Left out {sentence}.")

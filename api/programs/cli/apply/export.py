@@ -9,7 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from artemis.api.common.apply.definitions import Definition, Key, PermanentInstance
+import msgspec
+
+from artemis.api.common.apply.definitions import Definition, Key, PermanentInstance, Token
 from artemis.api.common.apply.references import key_reference, url_reference
 from artemis.api.common.text import counted
 from artemis.api.programs.cli.output import CommandError
@@ -41,7 +43,14 @@ class Export:
                 "their files again, or export --with-values"
             )
         _restore_originals(self._sections, self._hidden, with_values=with_values)
+        if "tokens" in self._sections:
+            self._sections["tokens"] = list(map(_with_limits_stated, self._sections["tokens"]))
         return self._sections
+
+
+def _with_limits_stated(token: Row) -> Row:
+    row: Row = msgspec.to_builtins(msgspec.convert(token, Token).with_limits_stated())
+    return row
 
 
 def _restore_originals(sections: Mapping[str, list[Row]], hidden: Sequence[Row], *, with_values: bool) -> None:

@@ -29,6 +29,7 @@ _UNTAGGED = "?"
 _TOML_POSITION = re.compile(r"(.*) \(at (?:line (\d+), column \d+|end of document)\)", re.S)
 _ASCII_CONTROL = re.compile(r"[\x00-\x09\x0b-\x1f\x7f]")
 _TOML_KEY = re.compile(r"\s*(?:\[+([\w.-]+)\]+|([\w.-]+)\s*=)")
+_TOML_START = re.compile(r"""\[|[\w"'$.-]+\s*=""")
 
 
 class Unquoted(str):
@@ -53,6 +54,14 @@ class Document(NamedTuple):
 
 
 Parsed = tuple[list[Document], list[ParseError]]
+
+
+def format_of(text: str) -> str:
+    """The format of definitions that have no file name. Their first line that is no comment tells it."""
+    first = next((line for line in map(str.strip, text.splitlines()) if line and not line.startswith("#")), "")
+    if first.startswith("{"):
+        return "json"
+    return "toml" if _TOML_START.match(first) else "yaml"
 
 
 def parse(text: str, format_name: str, budget: ParseBudget | None = None) -> Parsed:

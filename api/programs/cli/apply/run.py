@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from artemis.api.common.apply.definitions import Definition, Objects
-from artemis.api.common.apply.messages import ApplyRequest, ApplyResult, Change
+from artemis.api.common.apply.messages import WILL_APPLY_HEADER, ApplyRequest, ApplyResult, Change
 from artemis.api.common.apply.references import HIDDEN, may_hold_secret
 from artemis.api.common.text import counted
 from artemis.api.programs.cli import api_client
@@ -67,13 +67,15 @@ def cluster_error(exc: ArtemisError) -> CommandError:
 def _prune_doubts(files: FileSet, plan: ApplyResult) -> list[str]:
     """The reasons to doubt that the deletions of a plan are intended.
 
-    The command decides this, because the cluster sees only the definitions, and not the files, which may be incomplete.
+    The node has added its own. It sees only the definitions, and not the files, which may be incomplete.
     """
-    deleted = sum(change.action == "delete" for change in plan.changes)
+    deletions = [change for change in plan.changes if change.action == "delete"]
+    deleted = sum(change.successor is None for change in deletions)  # a renamed token loses nothing
     if not deleted:
         return []
     causes = [f"{path} defines nothing and may have lost its content" for path in files.without_definitions]
     causes += [f"{path} may have definitions, but is not read" for path in files.ignored]
+    causes += plan.doubts
     doubts = [f"{cause}; --prune deletes {counted(deleted, 'object')}" for cause in causes[:PATHS_SHOWN_MAX]]
     existing = plan.unchanged + sum(change.action != "create" for change in plan.changes)
     if deleted > 1 and 2 * deleted >= existing:
@@ -112,7 +114,7 @@ class Run:
         self._review_deletions(plan)
         if self._request.dry_run:
             self._report(plan, plan.changes)
-            return EXIT_NO if plan.changes else 0
+            return EXIT_NO if plan.changes or plan.spared else 0
         # This comes after the plan, which reports the unset variables that have no stored value to keep.
         if not self._force and (errors := self._files.variable_errors(allow_unset=self._request.adopt)):
             fail_with(errors)
@@ -130,6 +132,9 @@ class Run:
             if not result.more:
                 self._bar.close()
                 self._report(first, self._done)
+                if result.spared:
+                    message = f"the prune is incomplete: {', '.join(result.spared)} must be pruned with another token"
+                    raise CommandError(f"{message}; all other changes were made", EXIT_USAGE, "not-pruned")
                 return 0
             stalled_rounds += len(pending) >= fewest_pending
             fewest_pending = min(fewest_pending, len(pending))
@@ -154,14 +159,12 @@ class Run:
         A request plans all of its definitions but commits one transaction, so repeating the whole set would take
         quadratic time. ``batch_size``: the number of changes in the last transaction.
         """
-        # A token that comes last may be the caller's own. Its change must wait for the final request.
-        last = [change for change in pending[-1:] if change.path.startswith("tokens[")]
-        defined = [change for change in pending if change.path and change not in last]
+        defined = [change for change in pending if change.path and not change.needs_all]
         while batch_size and defined:
             part, rest = defined[: 2 * batch_size], defined[2 * batch_size :]
             left = self._record(part, self._send_part([change.path for change in part]))
             batch_size, defined = len(part) - len(left), left + rest
-        return defined + [change for change in pending if not change.path] + last
+        return defined + [change for change in pending if not change.path or change.needs_all]
 
     def _send_part(self, paths: Sequence[str]) -> ApplyResult:
         """Apply only the definitions at ``paths``, such as ``keys[7]``, without pruning.
@@ -199,18 +202,29 @@ class Run:
             for field, name in self._files.sources[whole].variables.items()
         }
         request = replace(request, variables=variables, force=self._force)
+        cluster = self._files.names.get("cluster")
+        headers = {} if cluster is None else {"x-artemis-cluster": cluster.value}
+        if request.dry_run and not self._request.dry_run:
+            headers[WILL_APPLY_HEADER] = "true"
         body, dry_run = msgspec.to_builtins(request), request.dry_run
         try:
             with api_client.connect() as client:
                 request_id = None if dry_run else uuid.uuid4().hex
-                reply = client.request("/api/apply", body=body, changes=not dry_run, request_id=request_id)
+                reply = client.request(
+                    "/api/apply", body=body, changes=not dry_run, request_id=request_id, headers=headers
+                )
         except ArtemisError as exc:
+            if cluster is not None and exc.reason_code == "other-cluster":
+                fail_with([cluster.source.error("", to_command_error(exc).message)], EXIT_USAGE, self._progress())
             raise self._failure(cluster_error(exc)) from exc
         except KeyboardInterrupt:
             exit_code = EXIT_INTERRUPTED if dry_run else EXIT_UNKNOWN
             raise self._failure(CommandError("interrupted", exit_code, "interrupted")) from None
         self._revision = reply.revision
         result = msgspec.convert(reply.content["result"], ApplyResult)
+        if cluster is not None and dry_run and result.cluster != cluster.value:
+            message = "the node has not checked it; it may run an older version, or a proxy may drop x-artemis-cluster"
+            fail_with([cluster.source.error("", message)])
         if result.problems:
             errors = [self._files.locate(whole_path(problem.path), problem.message) for problem in result.problems]
             is_forbidden = all(problem.forbidden for problem in result.problems)
@@ -241,9 +255,8 @@ class Run:
             line += f" (revision {self._revision})"
         warnings = [str(self._files.locate(each.path, each.message)._replace(field="")) for each in result.warnings]
         all_warnings = self._prune_doubts + warnings
-        self._show(
-            changes, {"unchanged": result.unchanged, "unpruned": result.unpruned, "warnings": all_warnings}, [line]
-        )
+        details = {"unchanged": result.unchanged, "unpruned": result.unpruned, "warnings": all_warnings}
+        self._show(changes, {**details, "may_apply": result.may_apply} if request.dry_run else details, [line])
         for warning in warnings:
             warn(warning)
         if result.unpruned:
@@ -257,8 +270,11 @@ class Run:
         found = {"set": self._request.set, "dry_run": self._request.dry_run, "revision": self._revision}
         show({**found, "changes": rows, **details}, [*report.change_lines(changes), *last_lines])
         # Not `kv undo`: it would restore only the keys, and the set would no longer own them.
-        if pruned := sum(change.action == "delete" for change in self._done):
-            hint(f"To restore the {counted(pruned, 'pruned object')}, apply the previous files with their variables.")
+        if pruned := [change.object for change in self._done if change.action == "delete" and not change.successor]:
+            advice = "apply the previous files with their variables"
+            if any(label.startswith("token ") for label in pruned):
+                advice += ". A revoked secret requires --force"
+            hint(f"To restore the {counted(len(pruned), 'pruned object')}, {advice}.")
 
     def _without_secrets(self, change: Change) -> Change:
         """Mask the fields that may hold a secret: key values and check URLs.

@@ -6,8 +6,9 @@ import re
 from collections.abc import Mapping
 from difflib import get_close_matches
 
-from msgspec import inspect
+from msgspec import NODEFAULT, inspect
 
+from artemis.api.common.access.validation import TOKEN_LISTS
 from artemis.api.common.apply.definitions import Secret
 from artemis.api.common.text import shown
 from artemis.api.programs.cli.apply.formats import Unquoted
@@ -78,12 +79,17 @@ class Validator:
                 is_early = len(self.errors) < _SUGGESTIONS_MAX
                 similar = _similar(name, [each for each in known if each not in value]) if is_early else ""
                 advice = f"did you mean {similar}?" if similar else f"the fields are {', '.join(known)}"
-                if path and name == "set":
+                if path and name in ("set", "cluster"):
                     advice = "it belongs at the top of the file"
+                if name == "file" and "value" in known:
+                    advice = "write value: {file: PATH}"
                 fields[name] = self._error((*path, name), f"is not a field; {advice}")
                 meant.add(similar)
             elif known[name].required or not is_null(given):
                 fields[known[name].name] = self.convert(given, known[name].type, (*path, name))
+            elif known[name].default is NODEFAULT and known[name].default_factory is NODEFAULT:
+                # A limit, such as a token's services. Null must not remove it, so it is refused as an empty value.
+                fields[name] = [] if name in TOKEN_LISTS else ""
         for name, field in known.items():
             if field.required and name not in value:
                 fields[name] = INVALID if name in meant else self._error((*path, name), "is required")

@@ -10,7 +10,7 @@ from uvicorn.server import ServerState
 from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.server.request_age import RequestAgeTracker
-from artemis.api.service.apply import service as declarative
+from artemis.api.service.apply import set_plan
 from tests.support.sample_site import HEADERS, Site
 from tests.support.sample_writes import WRITES
 from tests.support.transports import ToldTransport
@@ -69,13 +69,13 @@ def test_a_stall_counts_against_the_timeout_and_a_slow_upload_does_not(write, sp
 
 
 def test_the_planning_of_an_apply_does_not_count_against_its_timeout(monkeypatch):
-    compute = declarative._Plan.compute
+    compute = set_plan.SetPlan.compute
 
     async def compute_slowly(plan):
         await asyncio.sleep(5)
         await compute(plan)
 
-    monkeypatch.setattr(declarative._Plan, "compute", compute_slowly)
+    monkeypatch.setattr(set_plan.SetPlan, "compute", compute_slowly)
     site = site_of().reset()
     write = next(each for each in WRITES if each.path == "/api/apply")
     assert b"x-artemis-outcome" not in run(send(site, write, split="after the head", is_stalled=False))

@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 
 from artemis import snapshot
-from artemis.api.service.apply import export, service
+from artemis.api.service.apply import export, set_plan
 from artemis.apply import ownership
 from artemis.catalog.commands import Quota, SetQuota
 from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT
+from artemis.errors import Unavailable
 from artemis.keys.model import PutKey, WriteKeys
 from artemis.transactions import Transaction
 from tests.support.applying import Site, instance, rule, write
@@ -297,7 +298,7 @@ def test_all_that_the_cluster_refuses_is_reported_with_its_line(site):
 
 
 def test_quotas_apply_to_the_whole_set_before_its_first_transaction(site, monkeypatch):
-    monkeypatch.setattr(service, "WORK_MAX", 8)
+    monkeypatch.setattr(set_plan, "WORK_MAX", 8)
     write(TEAM, instances=[instance(f"i{number}") for number in range(5)])
     site.commit(SetQuota(Quota(instances=4)))
     assert "quota_instances = 4" in site.refused("apply -f team")
@@ -496,7 +497,7 @@ def test_the_transactions_of_a_large_set_do_not_each_plan_all_of_it(site, monkey
 
     write(TEAM, set="team", keys=[{"key": "gone", "value": ""}])
     site.run("apply -f team")
-    monkeypatch.setattr(service, "WORK_MAX", 8)
+    monkeypatch.setattr(set_plan, "WORK_MAX", 8)
     monkeypatch.setattr("artemis.api.programs.cli.apply.run.STALLED_ROUNDS_MAX", 1)
     monkeypatch.setenv("PASSWORD", "hunter2")
     keys = [{"key": f"k{number}", "value": {"env": "PASSWORD"} if number == 17 else ""} for number in range(20)]
@@ -516,7 +517,7 @@ def test_an_error_in_a_later_transaction_names_its_definition(site, monkeypatch)
             site.commit(Transaction((), (WriteKeys((PutKey("k9", b"theirs"),)), theirs)))
 
     theirs = ownership.SetOwner("other", (ownership.ObjectRef("key", name="k9"),))
-    monkeypatch.setattr(service, "WORK_MAX", 8)
+    monkeypatch.setattr(set_plan, "WORK_MAX", 8)
     write(TEAM, keys=[{"key": f"k{number}", "value": ""} for number in range(10)])
     site.before_request = take_last_key
     assert "keys[9]: key k9 belongs to the set 'other'" in site.run("apply -f team", code=2)
@@ -529,7 +530,7 @@ def test_an_error_in_a_later_transaction_names_its_definition(site, monkeypatch)
 )
 def test_an_interrupted_apply_says_how_far_it_got_and_can_be_finished(site, monkeypatch, fault, code, text):
     async def lost(*_, **__):
-        raise service.Unavailable("no quorum", definite=False)
+        raise Unavailable("no quorum", definite=False)
 
     def fail_after_first_write(_):
         if site.keys() and fault == "Ctrl-C":
@@ -539,7 +540,7 @@ def test_an_interrupted_apply_says_how_far_it_got_and_can_be_finished(site, monk
         elif site.keys():
             site.node.propose = lost
 
-    monkeypatch.setattr(service, "WORK_MAX", 8)
+    monkeypatch.setattr(set_plan, "WORK_MAX", 8)
     write(TEAM, set="team", keys=[{"key": f"k{number}", "value": ""} for number in range(5)])
     site.before_request, propose = fail_after_first_write, site.node.propose
     assert text in site.run("apply -f team", code)

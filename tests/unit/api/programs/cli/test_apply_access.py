@@ -16,56 +16,14 @@ from artemis.api.service.apply import access, planning
 from artemis.apply.ownership import ObjectRef, SetEntry, UpdateSet
 from artemis.transactions import Transaction
 from tests.support import applying
-from tests.support.applying import Site, write
+from tests.support.applying_access import CORP, GATEWAY, ORDERS, PEOPLE, SECRETS, bearer, jwt, secret_site
 from tests.support.http import ADMIN, NOW_MS
-from tests.support.identity import Provider, jwk, sign
-
-FILES = Path("access")
-SECRETS = {name: f"s3cret-{name}-{'x' * 24}" for name in "ABC"}
-CORP = {"name": "corp", "url": "urn:corp", "audiences": ["artemis"], "jwks": json.dumps({"keys": [jwk("k1")]})}
-PEOPLE = {"name": "people", "right": "read", "issuer": "corp", "claims": {"groups": ["shop", "staff"], "team": "a"}}
-ORDERS = {"name": "orders", "right": "register", "exact_services": ["Orders"], "secret": {"env": "A"}}
-GATEWAY = {"name": "gateway", "read_keys": ["*"], "locks": ["a*"], "certificate": True, "ends_at": "2099-01-01T00:00Z"}
-
-
-class SecretSite(Site):
-    """Fails if a command prints a secret."""
-
-    def run(self, line, code=0):
-        printed = super().run(line, code)
-        assert "s3cret" not in printed
-        return printed
-
-    def define(self, *tokens, issuers=(), **sections):
-        write(FILES, set="access", tokens=tokens, issuers=issuers, **sections)
-
-    def whoami(self, secret):
-        """The names of the tokens of a secret or JWT. None if it is refused."""
-        response = self.api.send("GET", "/api/whoami", headers=bearer(secret))
-        return [each["id"] for each in response.json()["tokens"]] if response.status_code == 200 else None
-
-    def token(self, name):
-        return self.node.registry.tokens.get(name)
-
-
-def bearer(secret):
-    return {"authorization": f"Bearer {secret}"}
-
-
-def jwt(**claims):
-    return sign({"iss": "urn:corp", "aud": "artemis", "sub": "ann", "exp": NOW_MS // 1000 + 600, **claims})
-
-
-def without(definition, *fields):
-    return {name: value for name, value in definition.items() if name not in fields}
+from tests.support.identity import Provider
 
 
 @pytest.fixture
 def site(monkeypatch, capsys, tmp_path):
-    monkeypatch.chdir(tmp_path)
-    for name, value in SECRETS.items():
-        monkeypatch.setenv(name, value)
-    return SecretSite(monkeypatch, capsys)
+    return secret_site(monkeypatch, capsys, tmp_path)
 
 
 @pytest.mark.slow
@@ -79,7 +37,7 @@ def test_a_cluster_is_rebuilt_from_its_export(site):
     assert "s3cret" not in json.dumps([site.get("tokens"), site.get("history?include=tokens")])
     assert b"s3cret" not in repr(site.cluster.log).encode()
 
-    site.run("export copy --set access --with-values")
+    site.run("export copy --set access --with-values --with-access")
     assert "s3cret" not in "".join(file.read_text() for file in Path("copy").iterdir())
     site.assert_matches("-f copy")
     site.use_log_format(formats.ACCESS_IN_SETS)
@@ -99,7 +57,7 @@ def test_tokens_of_commands_are_exported_without_a_secret_and_keep_it(site):
         "token"
     ]
     site.commit(PutToken(Token("export-west", b"x" * 32, "export")))
-    printed = site.run("export copy --set access --format json")
+    printed = site.run("export copy --set access --format json --with-access")
     assert "Left out token export-west" in printed
     assert "no secret for 1 token" in printed
     before = site.token("ci")
@@ -127,7 +85,8 @@ def test_tokens_of_commands_are_exported_without_a_secret_and_keep_it(site):
         ({"certificate": True}, None, "secret: cannot be combined with certificate"),
         ({"name": "n1:admin-token"}, None, "name: must be 1 to 64 letters"),
         ({"services": ["pay"]}, None, "services[0]: 'pay' would also cover every longer name"),
-        ({"services": ["*"]}, None, "services[0]: must be a prefix"),
+        ({"services": ["*"]}, None, "services: * covers all services, so it cannot be combined"),
+        ({"read_services": ["*", "a-"]}, None, "read_services: * covers all services, so it cannot be combined"),
         ({"write_keys": [""]}, None, "write_keys[0]: must not be empty"),
         ({"exact_services": ["a,b"]}, None, "is one literal value"),
         ({"right": "admin"}, None, "only the register and operate permissions can be limited"),
@@ -186,6 +145,7 @@ def test_a_new_secret_replaces_that_of_the_last_apply_but_not_a_rotated_one(site
     assert "the variable A is not set" in site.refused("apply -f access")
     assert "no changes" in site.run("apply -f access --force")
     monkeypatch.setenv("A", rotated)
+    assert "no changes" in site.run("apply -f access")
     site.assert_matches("-f access")
     monkeypatch.setenv("A", SECRETS["C"])
     site.run("apply -f access --force")
@@ -221,7 +181,7 @@ def test_an_issuer_is_fetched_when_it_changes_and_its_bearer_goes_nowhere_else(s
         assert [key.id for key in site.node.registry.issuers.by_name["k8s"].keys] == ["k1"]
         provider.requests.clear()
         site.assert_matches("-f access")
-        assert 'env = "B"' in site.run("export --with-values")
+        assert 'env = "B"' in site.run("export --with-values --with-access")
 
         monkeypatch.delenv("B")
         site.define(issuers=[issuer | {"jwks_url": f"{provider.url}/elsewhere"}])
@@ -248,7 +208,7 @@ def test_a_prune_revokes_a_rotated_token_and_spares_the_one_in_use(site):
 
     site.define()
     site.credentials = bearer(jwt(groups=["shop", "staff"], team="a"))
-    printed = site.run("apply -f access --prune-all")
+    printed = site.run("apply -f access --prune-all", 2)
     assert "token boss is not pruned" in printed
     assert "issuer corp is not pruned" in printed
     assert [token.id for token in site.node.registry.tokens] == ["foreign", "boss"]
@@ -270,7 +230,7 @@ def test_only_an_admin_sees_or_changes_them(site, monkeypatch, mode):
 
     site.credentials = bearer(SECRETS["B"])
     assert "requires the admin permission" in site.refused("apply -f access --dry-run", 4)
-    printed = site.run("export")
+    printed = site.run("export --with-access")
     assert "Left out the tokens" in printed
     site.define(keys=[{"key": "a", "value": "2"}])
     printed += site.run("apply -f access") + site.refused("apply -f access --prune --yes", 4)
@@ -278,7 +238,7 @@ def test_only_an_admin_sees_or_changes_them(site, monkeypatch, mode):
     assert "corp" not in printed
 
     site.credentials = bearer(SECRETS["C"])
-    assert "token boss is not pruned" in site.run("apply -f access --prune --yes")
+    assert "token boss is not pruned" in site.run("apply -f access --prune --yes", 2)
     assert [token.id for token in site.node.registry.tokens] == ["boss"]
 
 

@@ -97,9 +97,14 @@ def only_comments():
     return "-f team -f more", "team/b.yaml defines nothing", 1
 
 
-def empty_list():
-    write(TEAM, "b.json", set="team", keys=[])
+def null_list():
+    write(TEAM, "b.json", set="team", keys=None)
     return "-f team -f more", "team/b.json defines nothing", 1
+
+
+def mistyped_suffix():
+    (TEAM / "b.json").rename(TEAM / "b.jsn")
+    return "-f team -f more", "team/b.jsn may have definitions", 1
 
 
 def empty_second_directory():
@@ -122,7 +127,15 @@ def one_file_of_many():
 
 
 @pytest.fixture(
-    params=[only_comments, empty_list, empty_second_directory, empty_subdirectory, misnamed_file, one_file_of_many]
+    params=[
+        only_comments,
+        null_list,
+        mistyped_suffix,
+        empty_second_directory,
+        empty_subdirectory,
+        misnamed_file,
+        one_file_of_many,
+    ]
 )
 def mishap(request, site):
     """The command line, the doubt and the number of its deletions, after a set of 9 keys has lost some files."""
@@ -176,3 +189,25 @@ def test_an_ordinary_prune_and_prune_all_need_no_yes(site):
     assert "warning" not in site.run("apply -f team --prune")
     write(TEAM, keys=keys(0))
     assert "3 deleted" in site.run("apply -f team --prune-all")
+
+
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("deploy.sh", "#!/bin/sh"),
+        ("main.jsonnet", "{}"),
+        ("index.html", ""),
+        ("pom.xml", ""),
+        ("set.json.bak", "{}"),
+        ("rules.yaml", "rules: []"),
+        ("rules.toml", "rules = []"),
+        ("cluster.yaml", "set: team"),
+    ],
+)
+def test_other_files_and_empty_lists_are_no_reason_to_doubt_a_prune(site, name, content):
+    write(TEAM, keys=keys(*range(6)))
+    site.run("apply -f team")
+    (TEAM / name).write_text(content)
+    write(TEAM, keys=keys(*range(5)))
+    printed = site.run("apply -f team --set team --prune")
+    assert ("1 deleted" in printed, "warning" in printed) == (True, False)

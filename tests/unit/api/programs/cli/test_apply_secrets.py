@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from artemis import snapshot
-from artemis.api.service.apply import service
+from artemis.api.service.apply import set_plan
 from artemis.apply import ownership
 from tests.support.applying import Site, instance, write
 from tests.support.http import NOW_MS
@@ -94,11 +94,18 @@ def test_a_literal_url_is_shown_beside_a_secret_header(site, apply_with_variable
         assert "/old -> /new" in site.run("apply -f team")
 
 
+def test_an_applied_instance_that_a_command_has_given_a_check_is_exported(site):
+    write_checks()
+    site.run("apply -f team")
+    site.run("register db db-1 --permanent --url tcp://127.0.0.1:5004 --check http=http://127.0.0.1:1/health")
+    assert 'url = "http://127.0.0.1:1/health"' in site.run("export")
+
+
 @pytest.fixture
 def unrecorded(monkeypatch):
     """Applies record no variables, as those of version 0.4.0, until ``unrecorded.undo()``."""
     with monkeypatch.context() as patch:
-        patch.setattr(service._Plan, "_variables", lambda *arguments: None)
+        patch.setattr(set_plan.SetPlan, "_variables", lambda *arguments: None)
         yield patch
 
 

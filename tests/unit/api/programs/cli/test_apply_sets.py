@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from artemis import snapshot
-from artemis.api.service.apply import planning, service
+from artemis.api.service.apply import planning, set_plan
 from artemis.apply import ownership
 from artemis.keys.model import PutKey, WriteKeys
 from artemis.transactions import Transaction
@@ -116,7 +116,7 @@ def test_what_sets_share_has_a_quota(site, monkeypatch):
 def test_the_changes_of_an_apply_are_one_transaction_however_much_it_shares(site, monkeypatch):
     keys = [{"key": f"k{number}", "value": ""} for number in range(10)]
     apply(site, "a", keys=keys)
-    monkeypatch.setattr(service, "WORK_MAX", 8)
+    monkeypatch.setattr(set_plan, "WORK_MAX", 8)
     apply(site, "b", keys=[{"key": "first", "value": ""}, *keys, {"key": "last", "value": ""}])
     entries = site.node.registry.keys.by_name
     assert entries["first"].revision == entries["last"].revision

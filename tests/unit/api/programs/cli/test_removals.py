@@ -84,7 +84,7 @@ def file_in(printed):
 
 def restore(site, printed):
     Path("restored.toml").write_text(file_in(printed), encoding="utf-8")
-    site.run("apply -f restored.toml --adopt")
+    site.run("apply -f restored.toml --adopt" + " --force" * ("requires --force" in printed))
 
 
 def assert_restores(site, line):
@@ -101,7 +101,7 @@ def assert_silent(site, line, code=0):
 
 
 def exported(site):
-    site.run("export --json")
+    site.run("export --json --with-access")
     return json.loads(site.stdout)
 
 
