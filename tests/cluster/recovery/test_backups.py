@@ -85,3 +85,28 @@ async def test_a_loaded_cluster_begins_again_on_other_machines(
         cluster.restart("n3")
         assert cluster.nodes["n3"].wait(30) == 70
         assert "data_dir belongs to another cluster" in cluster.nodes["n3"].log_tail()
+
+
+def test_a_restore_renames_a_cluster_and_keeps_its_revoked_secrets(tmp_path, capsys, monkeypatch):
+    def run(cluster, *arguments):
+        code = tools.main([*arguments, *save_on(cluster, "n1", file)[-4:]])
+        return code, capsys.readouterr().err
+
+    def apply(cluster, name):
+        token = {"name": "ci", "right": "read", "secret": {"env": "SECRET"}}
+        (tmp_path / "set.json").write_text(json.dumps({"cluster": name, "tokens": [token]}))
+        return run(cluster, "apply", "-f", str(tmp_path / "set.json"))
+
+    file = tmp_path / "x.backup"
+    monkeypatch.setenv("SECRET", "1" * 32)
+    with Cluster(tmp_path / "cluster", size=1, arguments=["--cluster-name", "former"]) as cluster:
+        assert (apply(cluster, "former")[0], run(cluster, "token", "delete", "ci")[0]) == (0, 0)
+        assert tools.main(save_on(cluster, "n1", file)) == 0
+
+    cluster = Cluster(tmp_path / "cluster", size=1, arguments=["--cluster-name", "production", "--readers", "2"])
+    assert tools.main(["snapshot", "restore", str(file), "--replace", *cluster.command_of("n1")[1:]]) == 0
+    with cluster:
+        assert "but this is 'production'" in apply(cluster, "former")[1]
+        assert "the variable SECRET has a secret that was revoked" in apply(cluster, "production")[1]
+        monkeypatch.setenv("SECRET", "2" * 32)
+        assert apply(cluster, "production")[0] == 0

@@ -119,11 +119,15 @@ class FileSet:
         self.errors = [FileError(str(path), None, "", message) for path, message in scan.errors.items()]
         self.warnings: list[FileError] = []
         self._value_files = ValueFiles(paths)
+        self._budget = ParseBudget()
+        self._parsed: dict[str, formats.Parsed] = {}
+        """The files that ``_find_values`` has parsed already, by name."""
         inputs = [_Input(str(file), file, content.data) for file, content in scan.contents.items()]
         if stdin is not None:
             inputs.append(_Input(input_name(STANDARD), None, stdin))
         values = self._find_values(inputs)
-        inputs = [each for each in inputs if each.real_path not in values]
+        if values:
+            inputs = [each for each in inputs if each.real_path not in values]
         self.files = [each.name for each in inputs]
         self.ignored = [each for each in scan.ignored if _is_misnamed(each) and each.resolve() not in values]
         """Files that are not read, but may be meant as definitions."""
@@ -132,7 +136,6 @@ class FileSet:
         self.blank: list[str] = []
         """Files with nothing but white space, as a failed export or download leaves them."""
         self._environment = environment
-        self._budget = ParseBudget()
         self._checked_variables = set[str]()
         self._secret_holders: dict[str, str] = {}
         """The name of the token for each variable that has a secret."""
@@ -187,18 +190,30 @@ class FileSet:
     def _find_values(self, inputs: Sequence[_Input]) -> set[Path]:
         """The real paths of the files that are values of keys. ``_parse`` reports what is wrong with a reference."""
         values, referring, budget = set[Path](), [], ParseBudget()
+        costs = []
         for each in inputs:
-            found = set[Path]()
-            with contextlib.suppress(ValueError):
+            try:
                 text = decode_text(each.data)
-                # Parsing is slow, and most files need it only once.
-                documents = each.parse(text, budget)[0] if _FILE_FIELD.search(text) else []
-                for _, key in chain.from_iterable(map(references, documents)):
-                    with contextlib.suppress(ValueError):
-                        found.add(self._value_files.locate(key, each.directory))
+            except ValueError:
+                continue
+            if not _FILE_FIELD.search(text):
+                continue
+            values_before, characters_before = budget.values, budget.characters
+            documents, errors = each.parse(text, budget)
+            if budget.is_exceeded:
+                break
+            self._parsed[each.name] = documents, errors
+            costs.append((each, budget.values - values_before, budget.characters - characters_before))
+            found = set[Path]()
+            for _, key in chain.from_iterable(map(references, documents)):
+                with contextlib.suppress(ValueError):
+                    found.add(self._value_files.locate(key, each.directory))
             values |= found
             if found:
                 referring.append(each)
+        for each, value_count, character_count in costs:
+            if each.real_path not in values:  # a value is not kept in its parsed form
+                self._budget.spend(value_count, character_count)
         for each in referring:
             if each.real_path in values:  # a value must not keep other files from being read
                 message = "is the value of a key, so it must not define keys with values from files"
@@ -214,7 +229,7 @@ class FileSet:
             return
         if not text.strip():
             self.blank.append(file)
-        documents, errors = given.parse(text, self._budget)
+        documents, errors = self._parsed.pop(file, None) or given.parse(text, self._budget)
         self.errors += [FileError(file, each.line, _field_name(each.path), each.message) for each in errors]
         documents = list(map(_without_extensions, documents))
         defined_before, named_before = len(self.sources), len(self.names)
