@@ -61,7 +61,7 @@ PREPARATIONS = {
     "docs/deploying.md": ["artemis primary enable scheduler"],
 }
 """What a page assumes, and others create themselves."""
-EFFECTS = ("artemis export --with-values", "artemis instances", "artemis traffic")
+EFFECTS = ("artemis export --with-values", "artemis instances", "artemis traffic", "artemis token list")
 """Run after the examples of a page, to show what they have changed."""
 
 

@@ -123,7 +123,7 @@ def test_the_client_and_the_commands_work(lowest, node, tmp_path):
         ("artemis", "snapshot", "save", "backup"),
         ("artemis", "snapshot", "restore", "backup", "--data-dir=restored"),
         ("artemis", "tls", "init", "certificates", "n1=127.0.0.1:8443"),
-        ("artemis", "convert-config", "java.properties", "node.toml"),
+        ("artemis", "convert-config", "java.properties", "node.toml", "--access", "enforce"),
     ):
         done = lowest.run(*command, cwd=tmp_path, **node.cli_environment)
         assert done.returncode == 0, done.stderr

@@ -19,6 +19,7 @@ CHANGED = {"artemis snapshot inspect artemis.backup": "cannot read the backups o
 CHANGED_OUTPUT = {
     r'(?<=weight = \d), zone_id = "z1"': "`artemis export` omits their zones",
     r"(zone=\w*/|group=)(?=next )": "such a pull-out has `all_zones` and no `zone_id`",
+    r"(?s:\[\[(issuers|tokens)]].*)": "`artemis export` leaves out tokens and issuers",
 }
 """As ``CHANGED``, for patterns in the output of any example. They are removed before the comparison."""
 VOLATILE = re.compile(

@@ -187,8 +187,9 @@ def test_the_release_reads_the_directory_of_this_version(comparison, tmp_path):
 def test_convert_config_keeps_its_results(comparison, tmp_path):
     (tmp_path / "java.properties").write_text(JAVA_PROPERTIES)
     settings = []
-    for installation in (comparison.old, comparison.new):
-        done = installation.run("artemis", "convert-config", "java.properties", "node.toml", "--force", cwd=tmp_path)
+    for installation, options in (comparison.old, ()), (comparison.new, ("--access", "warn")):
+        command = "artemis", "convert-config", "java.properties", "node.toml", "--force", *options
+        done = installation.run(*command, cwd=tmp_path)
         assert done.returncode == 0, done.stderr
         settings.append(tomllib.loads((tmp_path / "node.toml").read_text()))
     before, now = settings

@@ -70,10 +70,9 @@ class Notice:
             return
         from artemis.api.programs.cli.apply import formats
 
-        advice = "To restore it, save this as a .toml file for artemis apply"
-        if any("secret" in each for each in self.definitions):
-            advice += ". Its former secret requires --force"
-        hint(printable(f"{opening} {self.what}. {advice}:"))
+        has_secret = any("secret" in each for each in self.definitions)
+        remark = " Its secret is revoked, and returns only with --force." if has_secret else ""
+        hint(printable(f"{opening} {self.what}.{remark} To restore it, save this as a .toml file for artemis apply:"))
         # Not indented, because that would change a value of several lines.
         hint("\n" + formats.dump({self.section: self.definitions}, "toml"))
 

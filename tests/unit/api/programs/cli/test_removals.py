@@ -84,7 +84,7 @@ def file_in(printed):
 
 def restore(site, printed):
     Path("restored.toml").write_text(file_in(printed), encoding="utf-8")
-    site.run("apply -f restored.toml --adopt" + " --force" * ("requires --force" in printed))
+    site.run("apply -f restored.toml --adopt" + " --force" * ("only with --force" in printed))
 
 
 def assert_restores(site, line):
