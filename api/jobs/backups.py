@@ -115,10 +115,7 @@ class BackupSchedule:
         self._written: list[Path] = []
         """The remaining backups of this process, oldest first."""
         self._started_s = now_ms() / 1000
-        # Ignore files dated an interval or more ahead: a wrong clock must not postpone the next backup.
-        times_s = [file.stat().st_mtime for file in self._files()]
-        plausible_s = [each for each in times_s if each < self._started_s + self.interval_s]
-        self._last_saved_s = plausible_s[-1] if plausible_s else 0.0
+        self._last_saved_s = 0.0
 
     @property
     def age_s(self) -> float:
@@ -131,6 +128,8 @@ class BackupSchedule:
 
     async def run(self) -> None:
         """Write a backup whenever one is due, until cancelled."""
+        # In a thread, because the backup disk may hang.
+        self._last_saved_s = await asyncio.to_thread(self._find_last_saved_s)
         while True:
             # ``abs`` makes a backup due if the clock was set far back. Waiting for it to catch up could take months.
             if self._last_saved_s and abs(self._now_ms() / 1000 - self._last_saved_s) < self.interval_s:
@@ -139,6 +138,16 @@ class BackupSchedule:
                 await asyncio.sleep(READY_POLL_S)
             elif not await self.save():
                 await asyncio.sleep(RETRY_S)
+
+    def _find_last_saved_s(self) -> float:
+        """Return the time of the newest backup in the directory, or 0."""
+        try:
+            times_s = [file.stat().st_mtime for file in self._files()]
+        except OSError:
+            return 0.0  # so a backup is due, and its failure is reported
+        # Ignore files dated an interval or more ahead: a wrong clock must not postpone the next backup.
+        plausible_s = [each for each in times_s if each < self._started_s + self.interval_s]
+        return plausible_s[-1] if plausible_s else 0.0
 
     async def save(self) -> bool:
         """Write a backup now, and return whether that succeeded."""
@@ -161,8 +170,15 @@ class BackupSchedule:
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         for leftover in self._directory.glob(f"{self._prefix}*.tmp"):  # from a process that was killed
             leftover.unlink()
+        # Before the write too, so that a lower backup_keep makes room on a full disk. A failure is reported below.
+        with suppress(OSError):
+            self._delete_surplus()
         write(path, pieces, verify)
         self._written = [*(each for each in self._written if each != path), path]
+        self._delete_surplus()
+
+    def _delete_surplus(self) -> None:
+        """Delete all but the newest ``backup_keep`` backups."""
         for old in self._files()[: -self._keep]:
             old.unlink()
         self._written = self._written[-self._keep :]

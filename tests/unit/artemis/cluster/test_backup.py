@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import os
 import random
@@ -14,6 +15,7 @@ import pytest
 from artemis import snapshot
 from artemis.access.tokens import PutToken, Token
 from artemis.api.config.settings import BackupSettings
+from artemis.api.jobs import backups
 from artemis.api.jobs.backups import RETRY_S, BackupSchedule
 from artemis.api.programs.cli import tools
 from artemis.catalog.commands import Renew
@@ -260,6 +262,39 @@ def test_a_backup_that_fails_is_counted_and_its_age_grows(tmp_path: Path) -> Non
     assert scene.save()
     assert (scene.schedule.failures, scene.schedule.age_s) == (1, 0)
     assert scene.schedule.warnings() == []
+
+
+def test_a_full_disk_loses_only_the_backups_beyond_the_number_to_keep(tmp_path: Path, monkeypatch) -> None:
+    scene = Scene(tmp_path, keep=4)
+    assert all(scene.save(60) for _ in range(4))
+    files, write = sorted(tmp_path.iterdir()), backups.write
+
+    def write_if_there_is_room(*arguments):
+        if len(list(tmp_path.iterdir())) >= 3:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        write(*arguments)
+
+    monkeypatch.setattr(backups, "write", write_if_there_is_room)
+    for keep, is_saved, remaining in (4, False, files), (3, False, files[1:]), (2, True, files[3:]):
+        scene.settings = BackupSettings(dir=tmp_path, keep=keep)
+        scene.schedule = scene.restarted()
+        assert (scene.save(60), [each for each in files if each.exists()]) == (is_saved, remaining)
+
+
+def test_a_directory_that_cannot_be_read_is_reported_and_stops_nothing(tmp_path: Path, monkeypatch) -> None:
+    async def sleep(seconds: float) -> None:
+        raise asyncio.CancelledError
+
+    def denied(*_arguments):
+        raise PermissionError(errno.EACCES, "Permission denied")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio, "sleep", sleep)
+        patch.setattr(Path, "glob", denied)
+        schedule = Scene(tmp_path).schedule
+        with pytest.raises(asyncio.CancelledError):
+            asyncio.run(schedule.run())
+    assert schedule.warnings() == [f"backups to {tmp_path} are failing: Permission denied"]
 
 
 def test_backups_are_made_when_they_are_due(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
