@@ -57,13 +57,24 @@ def check_relative_paths(given: Mapping[str, ExplicitValue]) -> None:
 
     That is where such paths started up to version 0.9.0. The node would otherwise leave its data behind.
     """
-    for chosen in given.values():
+    for key, chosen in given.items():
         for former, path in chosen.relative_paths:
-            if os.path.exists(former) and not _is_same(former, path):
+            if _is_in_use(key, former) and not _is_same(former, path):
                 raise ConfigError(
                     f"{chosen.source} = {chosen.text}: is relative to the file, so it names {path.absolute()}, but"
                     f" {former.absolute()} exists in the working directory. Write the absolute path of the one you mean"
                 )
+
+
+def _is_in_use(key: str, path: Path) -> bool:
+    """Whether a node may have used ``path`` for the setting ``key``. An unrelated folder of that name is not."""
+    if not os.path.exists(path):
+        return False
+    if key == "data_dir":
+        return has_journal(path)
+    if key == "backup_dir":
+        return any(path.glob("*.backup"))
+    return True
 
 
 def _is_same(one: Path, other: Path) -> bool:
@@ -76,7 +87,7 @@ def _is_same(one: Path, other: Path) -> bool:
 
 def has_journal(data_dir: Path) -> bool:
     """Whether a member has stored data in the directory."""
-    return any(data_dir.glob("journal-*"))
+    return any(data_dir.glob("journal-[0-9]*.log"))
 
 
 def _membership_rules(config: Config, given: Mapping[str, ExplicitValue]) -> Iterator[Rule]:

@@ -33,9 +33,20 @@ def test_only_the_paths_of_the_file_start_at_the_file():
 def test_a_path_that_named_something_else_is_refused(tmp_path, capsys, command):
     Path(FILE).write_text('data_dir = "data"\nlisten = "127.0.0.1:1"')
     Path("data").mkdir()
+    Path("data/journal-000000000001.log").touch()
     assert (tools.main if command else node.main)([*command.split(), "--config", FILE]) == 2
     assert f"names {tmp_path}/n1/data, but {tmp_path}/data exists" in capsys.readouterr().err
     assert not Path("n1/data").exists()
+
+
+@pytest.mark.parametrize(("key", "file"), [("data_dir", "journal-000000000001.log"), ("backup_dir", "n1.backup")])
+def test_a_folder_of_that_name_counts_only_if_a_node_has_written_there(key, file):
+    Path(FILE).write_text(f'{key} = "folder"')
+    Path("folder").mkdir()
+    Path("folder/journal-of-ann.txt").touch()
+    assert tools.main(["config", "check", FILE]) == 0
+    Path("folder", file).touch()
+    assert tools.main(["config", "check", FILE]) == 2
 
 
 def test_the_same_directory_an_equal_file_and_an_overridden_path_are_accepted():
