@@ -47,6 +47,8 @@ ReasonCode = Literal[
     "drops-definition",
     "inherits-tokens",
     "member-running",
+    "no-quorum-left",
+    "two-voters",
 ]
 """A cause that an error's code or HTTP status does not identify.
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Literal, NamedTuple
 
-from artemis.api.common.errors import StateConflict
+from artemis.api.common.errors import StateConflict, overridable
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.context import CallContext
 from artemis.api.service.discovery.consistency import LAG_MS_MAX, ReadConsistency, ReadOptions, ReadResult, is_current
@@ -87,6 +87,42 @@ class ClusterService:
         left = call.deadline.remaining(self._node)
         await self._node.change_members(change, timeout_ms=left.timeout_ms, extension_ms_max=left.extension_ms_max)
         return warning
+
+    async def move_member(self, call: CallContext, move: ConfigChange, *, force: bool) -> None:
+        """Change the address of a member, unless that costs the quorum. Otherwise like ``change_members``.
+
+        ``force`` accepts the loss in a cluster of two voters, which has no other way.
+        """
+        self._check_move(move, force=force)
+        await self.change_members(call, move)
+
+    def _check_move(self, move: ConfigChange, *, force: bool) -> None:
+        """Raise ``StateConflict`` unless the other voters can commit the change, and an undo, by themselves.
+
+        The members dial the new address at once, so the moved member is cut off until it runs there.
+        """
+        assert move.address is not None
+        voters = {each.node_id: each for each in self._node.members().members if each.votes}
+        moved = voters.get(move.node_id)
+        if moved is None or len(voters) == 1 or moved.address == format_address(move.address):
+            return
+        if len(voters) == 2:
+            if force:
+                return
+            text = f"the cluster has two voters, so it has no quorum until {move.node_id} runs at the new address"
+            raise overridable(text, "two-voters")
+        status = self._node.status()
+        # A connection is not enough, because it outlives a frozen process or a machine without power.
+        responding = {peer.node_id for peer in status.peers if peer.connected and peer.serves is not None}
+        responding.add(status.node_id)
+        others = voters.keys() - {move.node_id}
+        if len(others & responding) <= len(voters) // 2:
+            silent = ", ".join(sorted(others - responding))
+            raise StateConflict(
+                f"without a response from {silent}, the other voters have no quorum while {move.node_id} moves:"
+                f" first start, move or remove {silent}",
+                reason_code="no-quorum-left",
+            )
 
     async def replace_member(self, call: CallContext, old: str, addition: ConfigChange) -> str | None:
         """Remove the dead member ``old``, and add another. Otherwise like ``change_members``."""

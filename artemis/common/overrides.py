@@ -43,6 +43,7 @@ OVERRIDES: dict[ReasonCode, Override] = {
     "nothing-retained": Override("force", True, "succeed without erasing anything"),
     "permanent-instance": Override("force", True, "replace it with a lease"),
     "other-address": Override("force", True, "replace it"),
+    "two-voters": Override("force", True, "move it anyway"),
 }
 
 

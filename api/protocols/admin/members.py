@@ -54,6 +54,9 @@ class ChangeMember(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         | UnsetType
     ) = UNSET
     dry_run: Annotated[bool, Meta(description="With `lead` and no `id`: only name the `successor`.")] = False
+    force: Annotated[
+        bool, Meta(description="With `move`, in a cluster of two voters: accept that writes fail until it has moved.")
+    ] = False
 
 
 class ChangedMembers(msgspec.Struct, kw_only=True):
@@ -101,6 +104,8 @@ async def change_members(deps: Dependencies, deployment: Deployment, request: Di
     call = write_context(deps, request)
     if body.dry_run:
         audited["dry_run"] = True
+    elif body.change == "move":
+        await deps.layer.cluster.move_member(call, change, force=body.force)
     elif body.replaces is UNSET:
         result.warning = await deps.layer.cluster.change_members(call, change) or UNSET
     else:
@@ -116,6 +121,8 @@ def _check_fields(body: ChangeMember) -> None:
         raise bad_request("address: is required for add and move, and not allowed otherwise")
     if body.replaces is not UNSET and body.change != "add":
         raise bad_request("replaces: is allowed only for add")
+    if body.force and body.change != "move":
+        raise bad_request("force: is allowed only for move")
     if body.dry_run and body.id is not UNSET:
         raise bad_request("dry_run: is allowed only for lead without id")
 

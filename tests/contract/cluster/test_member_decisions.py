@@ -60,9 +60,42 @@ def test_a_field_that_does_not_fit_the_change_is_refused(cluster):
         ({"change": "remove"}, "id"),
         ({"id": "n2", "change": "remove", "dry_run": True}, "dry_run"),
         ({**REPLACE, "change": "move"}, "replaces"),
+        ({"id": "n2", "change": "remove", "force": True}, "force"),
         ({**REPLACE, "id": "n3"}, "id"),
         ({**REPLACE, "id": "n2"}, "id"),  # this cluster has no id yet
     ):
         response = change(api, **body)
         assert (response.status_code, response.json()["message"].partition(":")[0]) == (400, field)
     assert member_ids(cluster) == ["n1", "n2", "n3"]
+
+
+def test_a_member_moves_only_if_the_other_responding_voters_are_a_quorum():
+    for size, down, frozen, moved, force, reason in (
+        (3, "", "", "n2", False, None),
+        (3, "", "", "n1", False, None),
+        (3, "n3", "", "n3", False, None),
+        (3, "n3", "", "n2", False, "no-quorum-left"),
+        (3, "n3", "", "n1", False, "no-quorum-left"),
+        (3, "", "n3", "n2", False, "no-quorum-left"),
+        (3, "n3", "", "n2", True, "no-quorum-left"),
+        (4, "n3", "", "n2", False, "no-quorum-left"),
+        (5, "n3", "", "n2", False, None),
+        (1, "", "", "n1", False, None),
+        (2, "", "", "n1", False, "two-voters"),
+        (2, "", "", "n1", True, None),
+    ):
+        cluster = LoopbackCluster(*(f"n{number}" for number in range(1, size + 1)))
+        node = cluster["n1"]
+        node.disconnected, node.serving = {down}, {frozen: None}
+        response = change(Api(node), id=moved, change="move", address="new.test:1", force=force)
+        is_moved = cluster.members.find(moved).address == ("new.test", 1)
+        assert (response.headers.get("x-artemis-reason"), is_moved) == (reason, reason is None), (size, down, moved)
+
+
+def test_a_learner_moves_and_a_move_is_repeated_although_a_voter_is_down(cluster):
+    api, move = Api(cluster["n1"]), {"change": "move", "address": "new.test:1"}
+    assert change(api, id="r1", change="add", address="r1.test:1").status_code == 200
+    assert change(api, id="n2", **move).status_code == 200
+    cluster["n1"].disconnected = {"n3"}
+    assert change(api, id="n2", **move).status_code == 200
+    assert change(api, id="r1", change="move", address="r1.test:2").status_code == 200
