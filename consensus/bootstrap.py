@@ -123,6 +123,11 @@ class Bootstrap:
         return bool(self.core.journal.founders)
 
     @property
+    def is_unwanted(self) -> bool:
+        """True while this node will stop, unless another peer replies that it was added again."""
+        return not self.done and self._stop_at != float("inf")
+
+    @property
     def _is_restored(self) -> bool:
         """True if the data is a restored backup that has not bootstrapped a cluster yet."""
         return RESTORE_GAP <= self.core.term < GENERATION

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from artemis.access.actor import Actor
 from artemis.cluster.members import Announce
-from artemis.cluster.settings import setting_commands
+from artemis.cluster.settings import DEFAULT_SETTINGS, setting_commands
 from artemis.consensus.engine import Engine
 from artemis.consensus.environment import Environment
 from artemis.consensus.leadership import TRANSFER_TIMEOUT_MS
@@ -126,6 +126,10 @@ class RegistryNode:
     def has_journal_failed(self) -> bool:
         """Whether a write of the journal has failed, and no repair has succeeded since."""
         return self._engine.journal.failure is not None
+
+    def is_about_to_stop(self) -> bool:
+        """Whether a running cluster has rejected this node's data, and only the replies of other peers are awaited."""
+        return self._engine.bootstrap.is_unwanted
 
     def serving_status(self) -> ServingStatus:
         """Return the part of the status that requests need."""
@@ -245,6 +249,8 @@ class ConsensusNode(RegistryNode):
         self._verifying: asyncio.TimerHandle | None = None
         self._unannounced: set[str] = set()
         """The names of the cluster-wide settings that the ``_announcing`` task is storing."""
+        self._resetting: set[str] = set()
+        """The names of those whose defaults it is storing."""
         self.queries = MemberQueries(engine.outbox.send, self._can_query)
         engine.on_query(self.queries.on_message)
 
@@ -382,13 +388,20 @@ class ConsensusNode(RegistryNode):
         if keys and self._announcing is not None and self._announcing.done():
             self._start_announcing(keys)
 
-    def _start_announcing(self, keys: Iterable[str]) -> None:
+    def reset_later(self, keys: Iterable[str]) -> None:
+        """Store the defaults of cluster-wide settings that this node no longer sets, in the background."""
+        self._start_announcing((), keys)
+
+    def _start_announcing(self, keys: Iterable[str], resets: Iterable[str] = ()) -> None:
         # If the previous task was still running, its settings may not be stored yet and are carried over.
         if self._announcing is not None and not self._announcing.cancel():
             self._unannounced.clear()
+            self._resetting.clear()
         self._unannounced.update(keys)
+        self._resetting.update(resets)
         own = self._engine.digests.settings or {}
-        settings = {key: value for key, value in own.items() if key in self._unannounced}
+        settings = {key: DEFAULT_SETTINGS[key] for key in self._resetting}
+        settings |= {key: value for key, value in own.items() if key in self._unannounced}
         self._announcing = self._loop.create_task(self.announce(*self._announced, settings))
         self._announcing.add_done_callback(_log_failure)
 

@@ -269,7 +269,7 @@ class ReloadResult(NamedTuple):
     error: str | None = None
     """Why the certificate files were rejected, if they were."""
     warning: str | None = None
-    """Why a setting that is in effect does not achieve its purpose."""
+    """Why a setting does not achieve its purpose, or why one that was dropped stays in effect."""
 
 
 class LiveSettings:
@@ -306,7 +306,7 @@ class LiveSettings:
         secrets = read_secrets(config)
         validate(config)
         before, now = flatten(self.config), flatten(config)
-        # Writing the default of a cluster-wide setting is a change too: it is how the cluster returns to that value.
+        # Writing or dropping the default of a cluster-wide setting is a change too: the cluster may have another value.
         set_or_unset = (self._given.keys() ^ effective.keys()) & DEFAULT_SETTINGS.keys()
         changed = [key for key, value in now.items() if value != before[key] or key in set_or_unset]
         if secrets != self.secrets and "secret_file" not in changed:

@@ -58,8 +58,8 @@ from artemis.api.node.metrics import (
     xds_metrics,
 )
 from artemis.api.node.reload import Reloader, member_info, member_meta
+from artemis.api.node.service_status import ServiceStatus
 from artemis.api.node.workers.pool import WorkerPool
-from artemis.api.protocols.admin.probes import summary
 from artemis.api.protocols.common.targets import SkippedInstances
 from artemis.api.protocols.dns.consul_names import ConsulNames
 from artemis.api.protocols.dns.process import DnsProcess, DnsSockets
@@ -385,9 +385,9 @@ def _start_capacity_job(
 async def _while_serving(reloader: Reloader, request_timeout_ms: int, node: ConsensusNode) -> None:
     """Run the jobs that must end as soon as shutdown begins."""
     jobs = [reloader.serve_hangups()]
-    children = reloader.deployment.children
     if address := os.environ.get("NOTIFY_SOCKET"):
-        jobs.append(systemd.report(address, lambda: summary(node.status(), request_timeout_ms, children)))
+        status = ServiceStatus(node, reloader.deployment.children, request_timeout_ms)
+        jobs.append(systemd.report(address, status.text))
     await asyncio.gather(*jobs)
 
 

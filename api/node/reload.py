@@ -18,6 +18,7 @@ from artemis.api.config.table import ConfigError
 from artemis.api.config.tls import read_check_cas, tls_policy
 from artemis.api.http.application import Application
 from artemis.api.jobs.checks.process import ProbingProcess
+from artemis.api.jobs.cluster_settings import reset_dropped
 from artemis.api.node.workers.pool import WorkerPool
 from artemis.api.protocols.common.deployment import of_config
 from artemis.api.server import logs
@@ -46,6 +47,7 @@ class Reloader:
         self.link_tls = None if certificates is None else LinkTls(certificates, live.config.tls.members)
         self.deployment = of_config(live.config)
         self.deployment.reload = self.reload
+        self.deployment.certificates = certificates
         self.probing = ProbingProcess(on_first_use=self.deployment.children.append)
         self._check_cas = read_check_cas(live.config)
         self.probing.configure(live.config.http.checks.networks, self._check_cas)
@@ -71,6 +73,7 @@ class Reloader:
         async with self._lock:
             certificates = self._certificates
             contexts = certificates and certificates.current
+            former_settings = self._live.cluster_settings
             result = await asyncio.to_thread(self._live.reload, self._reload_files)
             config = self._live.config
             self.probing.configure(config.http.checks.networks, self._check_cas)
@@ -82,11 +85,16 @@ class Reloader:
             if self._node.rotation_laggards():  # a reload revokes the previous secret at once
                 self._node.reconnect(self._live.secrets)
             await self._update_workers()
+            staying = await reset_dropped(self._node, former_settings.keys() - self._live.cluster_settings.keys())
+        result = result._replace(changed=[key for key in result.changed if key not in staying])
+        for warning in staying.values():
+            logger.warning("%s", warning)
         if result.changed:
             logger.info("applied changed settings: %s", ", ".join(result.changed))
         if result.waiting:
             logger.warning("these changed settings need a restart: %s", ", ".join(result.waiting))
-        return result._replace(warning=self._warn_of_late_hold())
+        warnings = filter(None, [self._warn_of_late_hold(), *staying.values()])
+        return result._replace(warning=". ".join(warnings) or None)
 
     def _warn_of_late_hold(self) -> str | None:
         """Log and return a warning if this node's data has a newer format than ``upgrade_hold`` allows."""

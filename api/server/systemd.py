@@ -12,6 +12,11 @@ logger = logging.getLogger(__name__)
 
 INTERVAL_S = 1.0
 
+# The status begins with one of these states and a colon. ``artemis member install`` waits for one of the first two.
+READY = "ready"
+WAITING = "not ready, waiting for other members"
+NOT_READY = "not ready"
+
 
 async def report(address: str, status: Callable[[], str]) -> None:
     """Send readiness, the text of ``status`` and watchdog pings to the socket ``address``.

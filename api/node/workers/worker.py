@@ -95,6 +95,7 @@ class Worker(Processes):
         if settings.tls is not None:
             if self._certificates is None:
                 self._certificates = _certificates(*settings.tls)
+                self._deployment.certificates = self._certificates
             elif settings.tls != self._settings.tls:  # only after a change: new contexts cannot resume TLS sessions
                 self._certificates.current = _certificates(*settings.tls).current
         self._settings: Settings = settings

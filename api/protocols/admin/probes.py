@@ -163,12 +163,11 @@ def serves_stale_reads(status: NodeStatus, children: Sequence[ChildState] = ()) 
     return status.joined and status.ready and not child_reasons(children)
 
 
-def summary(status: NodeStatus, request_timeout_ms: int, children: Sequence[ChildState] = ()) -> str:
-    """Return the readiness and its reasons in one line, for systemd."""
-    state = "ready" if is_ready(status, request_timeout_ms, children) else "not ready"
+def summary(status: NodeStatus, children: Sequence[ChildState]) -> str:
+    """Return the problems of the node, or else its role, in one line."""
     role = f"{status.role} in term {status.term}, leader {_leader(status)}"
     problems = [*status.reasons, *(_child_state(child) for child in children if child.problem)]
-    return f"{state}: {'; '.join(problems) or role}"
+    return "; ".join(problems) or role
 
 
 def child_reasons(children: Sequence[ChildState]) -> list[str]:

@@ -222,6 +222,9 @@ class Report(Struct, kw_only=True):
         Sequence[str],
         Meta(description="The members that have an `upgrade_hold`, among this node and those connected to it."),
     ] = ()
+    certificate_expires_ms: Annotated[
+        int | None, Meta(description="When the node's certificate or its CA expires, in Unix time. Absent without TLS.")
+    ] = None
     services: int
     instances: int
     differing: Annotated[Sequence[str], Meta(description="Members whose state differs.")]

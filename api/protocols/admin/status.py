@@ -99,6 +99,8 @@ class NodeRoutes:
             differing=status.differing,
             protection=state.protection,
         )
+        if (certificates := self._deployment.certificates) is not None:
+            report.certificate_expires_ms = int(certificates.current.not_after * 1000)
         if state.stale_imports is not None:
             report.stale_imports = state.stale_imports
             report.failover_count, report.failover_services = state.failover_count, state.failover_services

@@ -21,6 +21,7 @@ from artemis.api.service.checks.results import ProbeResult
 from artemis.api.service.findings import HealthFinding
 from artemis.api.service.regions.links import Links
 from artemis.consensus.queries import MemberQueries
+from artemis.consensus.tls.certificates import Certificates
 
 XDS_HEADER = "x-artemis-xds"
 """In the responses of ``/readyz``: ``on`` if the node has an xDS process, otherwise ``off``."""
@@ -45,6 +46,9 @@ class Deployment:
     job_findings: list[Callable[[], Iterable[HealthFinding]]] = field(default_factory=list)
     """For each background job, a function that returns its current problems that need an operator's attention."""
 
+    certificates: Certificates | None = None
+    """The TLS files that this process serves clients with."""
+
     reload: Callable[[], Awaitable[ReloadResult]] | None = None
     """Reads the settings again. Raises ``ConfigError``."""
     probe: Callable[[CheckTarget], Awaitable[ProbeResult]] | None = None
@@ -64,6 +68,11 @@ class Deployment:
     def dns_resolves_hosts(self) -> bool:
         """The setting ``dns_resolve_hosts``. HTTP workers know it only from ``properties``."""
         return self.properties.get("dns_resolve_hosts") == "true"
+
+    def properties_in_effect(self, cluster_settings: Mapping[str, int]) -> dict[str, str]:
+        """Return ``properties``, with the values that the cluster has stored in place of this node's."""
+        stored = {key: _shown(key, value) for key, value in cluster_settings.items() if key in self.properties}
+        return {**self.properties, **stored}
 
     def findings(self, deps: Dependencies, *, services: bool = True) -> list[HealthFinding]:
         """Return all problems known to this node that need an operator's attention.
@@ -92,7 +101,7 @@ class Deployment:
 def of_config(config: Config) -> Deployment:
     """Describe a node that runs with ``config``."""
     url = urlsplit(config.advertise)
-    properties = {key: HIDDEN if _SECRET.search(key) else format_value(value) for key, value in flatten(config).items()}
+    properties = {key: _shown(key, value) for key, value in flatten(config).items()}
     location = {
         "appId": config.cluster_name,
         "ip": url.hostname,
@@ -101,6 +110,10 @@ def of_config(config: Config) -> Deployment:
         "protocol": url.scheme,
     }
     return _deployment(location, properties, config.http, weaknesses(config))
+
+
+def _shown(key: str, value: object) -> str:
+    return HIDDEN if _SECRET.search(key) else format_value(value)
 
 
 def of_http_settings(node_id: str, given: HttpSettings) -> Deployment:

@@ -15,6 +15,7 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import slices
 from artemis.catalog.services import ServiceView, Version
 from artemis.changes import ALL_SOURCES, LOCAL, Change, Compacted, RoutesChange, Sources
+from artemis.cluster.settings import stored_settings
 from artemis.leases.table import LeaseTerm, renewed_ms
 from artemis.model import InstanceKey, Member
 from artemis.traffic.part import Traffic
@@ -73,6 +74,11 @@ class CatalogReads:
     def members(self) -> Mapping[str, Member]:
         """The members that have announced their address, by node id."""
         return self._node.registry.members
+
+    @property
+    def cluster_settings(self) -> Mapping[str, int]:
+        """The value in effect of each cluster-wide setting."""
+        return stored_settings(self._node.registry)
 
     @property
     def regions(self) -> Collection[str]:

@@ -144,7 +144,7 @@ LAYERS = {
         "config",
     ),
     PROGRAMS: ("cli", "bridge kubernetes", "mirror", "repeatable_options yaml_loader"),
-    NODE: ("process", "reload", "workers", "app", "metrics metric_totals"),
+    NODE: ("process", "reload service_status", "workers", "app", "metrics metric_totals"),
     PROTOCOLS: (
         "openapi",
         "admin artemis consul coordination dns eureka views watch xds",

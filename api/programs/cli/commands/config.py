@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
 from artemis.api.programs.cli.api_client import connect, servers
+from artemis.api.programs.cli.commands.status import FETCHED_FROM, Report, fetch_reports
 from artemis.api.programs.cli.extras import require_extra, require_unix
 from artemis.api.programs.cli.options import FILE, CliGroup, combine
 from artemis.api.programs.cli.output import EXIT_USAGE, CommandError, printable, show, table, to_command_error, warn
@@ -97,49 +98,90 @@ def print_settings(file: Path | None, config_file: Path | None) -> None:
 
 
 @config.command(short_help="Apply changed settings without a restart.")
-def reload() -> None:
+@click.option("--all", "all_members", is_flag=True, help="Also reload the members that --server does not name.")
+def reload(all_members: bool) -> None:
     """Apply changed settings and certificates on each node in --server, and list the changes that need a restart.
 
-    A node that fails does not stop the others. The exit code is then that of the first failure.
+    It names the members that it has skipped. A node that fails does not stop the others. The exit code is then that of
+    the first failure.
 
-    Example: artemis config reload --server https://10.0.0.1:8443,https://10.0.0.2:8443 --token-file operator.token
+    Example: artemis config reload --all --server https://10.0.0.1:8443 --token-file operator.token
     """
     urls = servers()
-    if len(urls) == 1:
-        found = _reload(urls[0])
-        show(found, _reload_lines(found))
-        if error := _certificate_error(found):
-            raise error
-        return
+    # Before the reload, which may change a member's URL or the certificates that it accepts.
+    reports, errors = fetch_reports(urls)
+    if all_members and not reports:
+        raise next(iter(errors.values()))
+    outcomes = {url: _reload(url) for url in urls}
+    skipped = _skipped_members(reports, outcomes)
+    if all_members:
+        outcomes |= {url: _reload(url) for url in skipped.values()}
+    elif skipped:
+        named = ", ".join(f"{node_id} at {url}" for node_id, url in skipped.items())
+        warn(f"Not reloaded: {named}. To reload every member, add --all.")
+    if len(outcomes) == 1 and not all_members:
+        _report_one(outcomes[urls[0]])
+    else:
+        _report_several(outcomes)
+
+
+class _Outcome(NamedTuple):
+    """The result of one node's reload. If its certificates are rejected, it has both a response and an error."""
+
+    node_id: str | None
+    response: Mapping[str, Any] | None
+    error: CommandError | None
+
+
+def _skipped_members(reports: Mapping[str, Report], outcomes: Mapping[str, _Outcome]) -> dict[str, str]:
+    """Return the URL of each member that was not asked to reload, by its id."""
+    if not reports:
+        return {}
+    # Compare ids where they are known, because --server may have another name for a member, or a load balancer.
+    responders = {report[FETCHED_FROM]: node_id for node_id, report in reports.items()}
+    asked = {outcome.node_id or responders.get(url) for url, outcome in outcomes.items()}
+    newest = max(reports.values(), key=lambda report: (report["term"], report["committed_index"]))
+    # A member without a URL has never started, so it has nothing to reload.
+    urls = {each["node_id"]: each["url"] for each in newest["members"] if each["url"]}
+    return {node_id: url for node_id, url in urls.items() if node_id not in asked and url not in outcomes}
+
+
+def _reload(url: str) -> _Outcome:
+    try:
+        with connect([url], attempts=1) as client:  # a retry could reach a different node
+            reply = client.request("/api/status/reload", body={})
+    except ArtemisError as exc:
+        return _Outcome(None, None, to_command_error(exc))
+    if warning := reply.content.get("warning"):
+        warn(printable(f"{url}: {warning}"))
+    return _Outcome(reply.node, reply.content, _certificate_error(reply.content))
+
+
+def _report_one(outcome: _Outcome) -> None:
+    if outcome.response is not None:
+        show(outcome.response, _reload_lines(outcome.response))
+    if outcome.error is not None:
+        raise outcome.error
+
+
+def _report_several(outcomes: Mapping[str, _Outcome]) -> None:
     nodes: list[dict[str, Any]] = []
     lines: list[str] = []
     failures: dict[str, CommandError] = {}
-    for url in urls:
-        try:
-            found = _reload(url)
-        except ArtemisError as exc:
-            error = to_command_error(exc)
+    for url, (_, response, error) in outcomes.items():
+        if response is not None:
+            nodes.append({"url": url, **response})
+            lines += [f"{url}: {line}" for line in _reload_lines(response)]
+        elif error is not None:
             nodes.append({"url": url, "failure": error.message})
-        else:
-            error = _certificate_error(found)
-            nodes.append({"url": url, **found})
-            lines += [f"{url}: {line}" for line in _reload_lines(found)]
         if error is not None:
             failures[url] = error
             lines.append(printable(f"{url}: failed: {error.message}"))
     show({"nodes": nodes}, lines)
     if failures:
         url, first = next(iter(failures.items()))
-        text = f"the reload failed on {len(failures)} of {len(urls)} nodes, first on {url}: {first.message}"
+        text = f"the reload failed on {len(failures)} of {len(outcomes)} nodes, first on {url}: {first.message}"
         raise CommandError(text, first.exit_code, first.code)
-
-
-def _reload(url: str) -> Mapping[str, Any]:
-    with connect([url], attempts=1) as client:  # a retry could reach a different node
-        found = client.request("/api/status/reload", body={}).content
-    if warning := found.get("warning"):
-        warn(printable(f"{url}: {warning}"))
-    return found
 
 
 def _reload_lines(found: Mapping[str, Any]) -> list[str]:

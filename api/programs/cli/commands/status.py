@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import click
 
 from artemis.api.common.text import counted
-from artemis.api.common.times import duration
+from artemis.api.common.times import duration, iso_time
 from artemis.api.programs.cli.api_client import connect, servers, timeout_s
 from artemis.api.programs.cli.options import CliCommand
 from artemis.api.programs.cli.output import (
@@ -295,5 +295,15 @@ def _lines(found: Report, newest: Report) -> Iterator[str]:
         for member in members
     ]
     yield from table(("ID", "ROLE", "READY", "VERSION", "AGE", "BEHIND", "URL"), *rows)
-    remarks = [*found["problems"], *(f"warning: {warning}" for warning in found["warnings"])]
+    remarks = [*_first_expiry(members), *found["problems"], *(f"warning: {each}" for each in found["warnings"])]
     yield from ["", *remarks] if remarks else ()
+
+
+def _first_expiry(members: list[Report]) -> Iterator[str]:
+    """Yield a line about the certificate that expires first, unless no member reports one."""
+    expiries = {each["node_id"]: each["certificate_expires_ms"] for each in members if "certificate_expires_ms" in each}
+    if expiries:
+        first = min(expiries, key=expiries.__getitem__)
+        unknown = [each["node_id"] for each in members if each["node_id"] not in expiries]
+        remark = f"; not known for {', '.join(unknown)}" if unknown else ""
+        yield f"first certificate to expire: {first}, at {iso_time(expiries[first])}{remark}"

@@ -25,6 +25,7 @@ from artemis.api.protocols.dialects import DataMap, Dialect
 from artemis.api.protocols.dialects.bodies import LeasesBody, read_leases, read_leases_query
 from artemis.api.protocols.dialects.parsing import DialectRequest, parse_scope, select_dialect
 from artemis.api.service.cluster import MemberHealth, health_of
+from artemis.api.service.discovery.catalog import CatalogReads
 from artemis.api.service.reports.service import StateSummary
 from artemis.consensus.status import NodeStatus
 from artemis.model import Member
@@ -61,7 +62,8 @@ class StatusRoutes:
     async def config(self, request: DialectRequest) -> ApiResponse:
         """List every setting, with secrets hidden."""
         await parse_scope(request, self._deps.settings)
-        fields = {"properties": DataMap(self._deployment.properties), "sources": DataMap(SOURCES)}
+        properties = self._deployment.properties_in_effect(CatalogReads(self._deps.node).cluster_settings)
+        fields = {"properties": DataMap(properties), "sources": DataMap(SOURCES)}
         return respond(self._deps.node, request, fields, "stale")
 
     async def deployment(self, request: DialectRequest) -> ApiResponse:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from unittest.mock import Mock
 
 import pytest
@@ -14,10 +14,13 @@ from artemis.api.config.table import flatten
 from artemis.api.jobs import cluster_settings
 from artemis.api.jobs.cluster_settings import SettingsJob, lost_settings, settings_findings
 from artemis.api.node import reload
+from artemis.api.protocols.common.deployment import of_config
 from artemis.catalog.commands import Quota, SetQuota
 from artemis.cluster.settings import DEFAULT_SETTINGS, stored_settings
 from artemis.consensus.node import ConsensusNode, NodeConfig
 from artemis.model import Member
+from tests.support.http import Api
+from tests.support.loopback import LoopbackCluster
 from tests.support.polling import until_async
 
 QUOTA = "quota_instances"
@@ -48,6 +51,17 @@ async def changed(node):
     return dict(stored_settings(node.registry).items() - DEFAULT_SETTINGS.items())
 
 
+def test_a_node_shows_the_value_in_effect_and_not_its_own():
+    node = LoopbackCluster("n1")["n1"]
+    api = Api(node, deployment=of_config(load({QUOTA: "5"}, {})))
+
+    async def store():
+        await node.propose(SetQuota(Quota(instances=7)), timeout_ms=5_000)
+
+    asyncio.run(store())
+    assert api.get("/api/status/config").json()["properties"][QUOTA] == "7"
+
+
 def test_the_defaults_of_the_state_are_those_of_the_settings():
     assert DEFAULT_SETTINGS.items() <= flatten(load({}, {})).items()
     assert {QUOTA, "quota_keys", "protection", "operation_log_rows", "key_versions_bytes"} <= DEFAULT_SETTINGS.keys()
@@ -71,7 +85,7 @@ def test_a_start_stores_only_the_settings_that_are_set(tmp_path):
     asyncio.run(scenario())
 
 
-def test_a_reload_stores_what_it_changes_and_a_default_only_if_it_is_written(tmp_path, monkeypatch):
+def test_a_reload_stores_what_it_changes_and_the_default_of_what_it_drops(tmp_path, monkeypatch):
     monkeypatch.setattr(reload.logs, "configure", Mock())
     flags = {QUOTA: "5"}
     live = LiveSettings(lambda: read(flags, {}))
@@ -89,12 +103,60 @@ def test_a_reload_stores_what_it_changes_and_a_default_only_if_it_is_written(tmp
             assert await changed(node) == {QUOTA: 5}
             await node.propose(SetQuota(Quota(instances=7)), timeout_ms=5_000)  # as another member does
             assert await reloaded(quota_bytes="900") == {QUOTA: 7, "quota_bytes": 900}
-            assert await reloaded(quota_instances=None) == {QUOTA: 7, "quota_bytes": 900}
+            assert await reloaded(quota_instances=None, quota_bytes="800") == {"quota_bytes": 800}
+            await node.propose(SetQuota(Quota(instances=7, bytes=800)), timeout_ms=5_000)
+            assert await reloaded(quota_bytes="900") == {QUOTA: 7, "quota_bytes": 900}
             assert [each.code for each in SettingsJob(node).findings()] == ["setting-left-over"]
             assert await reloaded(quota_instances=str(DEFAULT_SETTINGS[QUOTA])) == {"quota_bytes": 900}
             assert SettingsJob(node).findings() == []
 
     asyncio.run(scenario())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", ["in turn", "at once", "one is down"])
+def test_a_dropped_setting_stays_while_another_member_sets_it_or_is_down(tmp_path, monkeypatch, case):
+    monkeypatch.setattr(reload.logs, "configure", Mock())
+    sockets = {name: socket.socket() for name in ("n1", "n2", "n3")}
+    flags = {"protection": False}
+
+    async def scenario(stacks):
+        nodes, reloaders = [], []
+        for name, stack in zip(sockets, stacks, strict=True):
+            live = LiveSettings(lambda: read(flags, {}))
+            nodes.append(await stack.enter_async_context(running(tmp_path / name, dict(flags), name, sockets)))
+            reloaders.append(reload.Reloader(live, None, None))
+            reloaders[-1].attach(nodes[-1], Mock(), None)
+        assert [await changed(node) for node in nodes] == [flags] * 3
+        await until_async(lambda: all(None not in node.member_settings().values() for node in nodes))
+        flags.clear()
+
+        if case == "at once":
+            await asyncio.gather(*(each.reload() for each in reloaders))
+        else:
+            result = await reloaders[0].reload()
+            assert result.warning == "protection = false stays in effect, because n2 sets false, n3 sets false"
+            shown = reloaders[0].deployment.properties_in_effect(stored_settings(nodes[0].registry))
+            assert (result.changed, shown["protection"]) == ([], "false")
+            if case == "one is down":
+                await stacks[2].aclose()
+                result = await reloaders[1].reload()
+                assert "false stays in effect, because a member that is down may set it (n3)" in result.warning
+                assert await changed(nodes[1]) == {"protection": False}
+                return
+            await reloaders[1].reload()
+            result = await reloaders[2].reload()
+            assert (result.changed, result.warning) == (["protection"], None)
+        await until_async(lambda: all(stored_settings(node.registry) == DEFAULT_SETTINGS for node in nodes))
+
+    async def with_nodes():
+        async with AsyncExitStack() as n1, AsyncExitStack() as n2, AsyncExitStack() as n3:
+            await scenario([n1, n2, n3])
+
+    for name, each in sockets.items():
+        each.bind(("127.0.0.1", 0))
+        (tmp_path / name).mkdir()
+    asyncio.run(with_nodes())
 
 
 @pytest.mark.slow

@@ -176,6 +176,7 @@ def test_systemd_is_told_that_a_member_has_started_although_it_waits_for_the_oth
             assert re.fullmatch("STATUS=not ready: .*no leader.*", status)
             assert node.http.get("/livez").status_code == 200
             assert systemd.recv(4096).endswith(b"WATCHDOG=1")
+            until(lambda: b"STATUS=not ready, waiting for other members: " in systemd.recv(4096))
             node.process.send_signal(signal.SIGTERM)
             while systemd.recv(4096) != b"STOPPING=1":
                 pass

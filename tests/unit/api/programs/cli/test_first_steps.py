@@ -137,15 +137,37 @@ def test_entries_of_a_table_may_have_the_names_of_settings(tmp_path):
 
 @pytest.fixture
 def reloads(monkeypatch):
-    """Three nodes: the second rejects the token, and the third its new certificate."""
+    """Five members: b rejects the token, c its new certificate, and e has never started. lb leads to a."""
+    members = [{"node_id": name, "url": f"http://{name}:1"} for name in "abcd"] + [{"node_id": "e", "url": ""}]
 
-    def reload(url):
-        if url == "http://b:1":
-            raise Refused("http-401", "the token is unknown")
-        error = "is expired" if url == "http://c:1" else None
-        return {"changed": ["access"], "waiting": ["zone"], "certificates": False, "error": error}
+    def handle(request):
+        name = request.url.host.replace("lb", "a")
+        if name == "b":
+            return httpx.Response(401, json={"message": "the token is unknown"})
+        if request.url.path == "/api/status/report":
+            found = {"node_id": name, "term": 1, "committed_index": 1, "members": members}
+        else:
+            error = "is expired" if name == "c" else None
+            found = {"changed": ["access"], "waiting": ["zone"], "certificates": False, "error": error}
+        headers = {"x-artemis-node": name}
+        return httpx.Response(200, json={"response_status": {"status": "success"}, **found}, headers=headers)
 
-    monkeypatch.setattr(config_command, "_reload", reload)
+    def connect(urls, _budget_s=None, attempts=1):
+        return ArtemisClient(urls, transport=httpx.MockTransport(handle), policy=RetryPolicy(attempts_max=attempts))
+
+    monkeypatch.setattr(config_command, "connect", connect)
+    monkeypatch.setattr("artemis.api.programs.cli.commands.status.connect", connect)
+
+
+@pytest.mark.usefixtures("reloads")
+def test_a_reload_names_the_members_that_it_skips_and_reaches_them_with_all(artemis):
+    done = artemis("config reload --server lb:1,d:1")
+    assert (done.code, "Not reloaded: b at http://b:1, c at http://c:1. To" in done.err) == (0, True)
+    assert "Not reloaded" not in artemis("config reload --server a:1,b:1,c:1,d:1").err
+    done = artemis("config reload --server lb:1 --all --json")
+    assert [node["url"] for node in json.loads(done.out)["nodes"]] == [f"http://{n}:1" for n in ("lb", "b", "c", "d")]
+    assert (done.code, "Not reloaded" in done.err) == (4, False)
+    assert (artemis("config reload --server b:1 --all").code, artemis("config reload --server b:1").code) == (4, 4)
 
 
 @pytest.mark.usefixtures("reloads")
