@@ -29,6 +29,7 @@ DEFAULT_CLUSTER_NAME = "artemis"
 SERVICE_ID_CHARACTERS_MAX = 1_024
 """Maximum length of a subscribed service id. Sessions store these ids, so their size must be bounded."""
 
+DEFAULT_LISTEN = Address("127.0.0.1:8080")
 DAY_MS = 86_400_000
 _TIMING = Timing()
 
@@ -402,7 +403,7 @@ class Config(Struct, frozen=True, kw_only=True):
         "Allow non-loopback addresses without a shared secret between members and without access control for clients.",
     ] = False
 
-    listen: Annotated[HostPort, "Address on which this node listens for clients."] = Address("127.0.0.1:8080")
+    listen: Annotated[HostPort, "Address on which this node listens for clients."] = DEFAULT_LISTEN
     advertise: Annotated[
         Annotated[Url, _format("URL", "an http:// or https:// URL with a host, and optionally a port and a path")],
         "URL at which clients reach this node.",

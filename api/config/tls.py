@@ -15,7 +15,7 @@ from artemis.common.text_files import PEM_BYTES_MAX, pem_problem
 from artemis.consensus.tls.certificates import Certificates, TlsFiles, TlsPolicy
 from artemis.errors import InvalidInput
 
-_PEM_CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
+PEM_CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
 
 
 def tls_policy(config: Config) -> TlsPolicy:
@@ -26,14 +26,22 @@ def tls_policy(config: Config) -> TlsPolicy:
     )
 
 
-def load_certificates(config: Config) -> Certificates | None:
-    """Return the node's certificates, or None if it does not use TLS. Raises ``ConfigError``."""
+def tls_files(config: Config) -> TlsFiles | None:
+    """Return the paths of the node's TLS files, or None if it does not use TLS."""
     tls = config.tls
     if tls.cert_file is None or tls.key_file is None:
         return None
-    read_private("tls_key_file", tls.key_file)
+    return TlsFiles(tls.cert_file, tls.key_file, tls.ca_file, tls.crl_file)
+
+
+def load_certificates(config: Config) -> Certificates | None:
+    """Return the node's certificates, or None if it does not use TLS. Raises ``ConfigError``."""
+    files = tls_files(config)
+    if files is None:
+        return None
+    read_private("tls_key_file", files.key_file)
     try:
-        return Certificates(TlsFiles(tls.cert_file, tls.key_file, tls.ca_file, tls.crl_file), tls_policy(config))
+        return Certificates(files, tls_policy(config))
     except InvalidInput as exc:
         if isinstance(cause := exc.__cause__, PermissionError) and cause.filename:
             raise config_error(config, InvalidInput(exc.field, read_failure(Path(cause.filename), cause))) from exc
@@ -49,7 +57,7 @@ def read_check_cas(config: Config) -> str | None:
     try:
         content = read_file(path, PEM_BYTES_MAX)
         # Keep only the certificates: the ssl module requires ASCII, and a bundle's comments may have other characters.
-        pem = b"\n".join(_PEM_CERTIFICATE.findall(content)).decode("ascii")
+        pem = b"\n".join(PEM_CERTIFICATE.findall(content)).decode("ascii")
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem)
     except (ssl.SSLError, ValueError) as exc:
         rule = pem_problem(content) or "must contain certificates in PEM format"

@@ -1,14 +1,18 @@
-"""Machines for ``artemis member install``: each is a temporary root directory, with a mock of systemd."""
+"""Machines for ``artemis member install``: each is a temporary root directory, with a mock of systemd.
+
+The mock is for what ``install`` decides from its files. ``systemd_machines.py`` has the real systemd, which takes root
+and more time.
+"""
 
 from __future__ import annotations
 
 import re
 import shlex
+import subprocess
 from pathlib import Path
 
 from artemis.api.programs.cli import tools
-from artemis.api.programs.cli.directories import installation
-from artemis.api.programs.cli.output import CommandError
+from artemis.api.programs.cli.directories import installation, service
 
 
 class Machine:
@@ -23,25 +27,31 @@ class Machine:
         self.calls: list[str] = []
         self.starts: list[list[str]] = []
         """The command line of each start of the service."""
-        self.failing: tuple[str, ...] = ()
-        """The calls that begin with one of these fail."""
+        self.fails = lambda _call: False
+        """Decides whether a call fails."""
+        self.status = "ready: leader"
+        """What the node reports once it runs."""
+        self._is_active = False
 
     def install(self, *arguments) -> int:
         with self._monkeypatch.context() as patch:
             patch.setattr(installation, "ROOT", self.root)
-            patch.setattr(installation, "run", self._run)
+            patch.setattr(service, "execute", self._execute)
             return tools.main(["member", "install", *map(str, arguments)])
 
-    def _run(self, *command, check=True):
-        line = " ".join(command)
-        self.calls.append(line)
-        if line.startswith(self.failing):
-            if check:
-                raise CommandError(f"{line} failed")
-            return None
-        if line == "systemctl restart artemis":
+    def _execute(self, *command):
+        call = " ".join(command)
+        self.calls.append(call)
+        if call.startswith(("systemctl restart", "systemctl stop", "systemctl disable")):
+            self._is_active = False
+        if self.fails(call):
+            return subprocess.CompletedProcess(command, 1, "", "it failed")
+        if call == "systemctl restart artemis":
             self.restart()
-        return "StatusText=ready: leader\n" if line.startswith("systemctl show") else ""
+            self._is_active = True
+        state = "active" if self._is_active else "inactive"
+        shown = f"ActiveState={state}\nInvocationID={len(self.starts)}\nStatusText={self.status}\n"
+        return subprocess.CompletedProcess(command, 0, shown if call.startswith("systemctl show") else "", "")
 
     def restart(self) -> None:
         """Work out the command line of the unit, as systemd does."""

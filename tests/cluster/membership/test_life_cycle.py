@@ -170,6 +170,8 @@ def test_a_cluster_is_founded_changed_and_restored_as_the_manual_says(tmp_path, 
         until(lambda: reader.ask("status", *own), seconds=READY_S)
         reader.follow(f"{log_in}artemis apply -f shop.yaml")
         assert Path("operator.token").stat().st_mode & 0o777 == 0o600
+        expiry = r"\nfirst certificate to expire: n1, at 2[^;]*Z\n"
+        until(lambda: tools.main(["status"]) == 0 and re.search(expiry, capsys.readouterr().out), seconds=READY_S)
         client = stack.enter_context(ArtemisClient(urls, token=SECRET, verify="cluster/ca.pem"))
 
         with working(client) as rounds:

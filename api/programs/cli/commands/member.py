@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import shlex
 from collections.abc import Mapping
@@ -33,7 +34,8 @@ _CLIENT_PORT = click.option(
     "--client-port",
     type=click.IntRange(1, 65535),
     metavar="PORT",
-    help="With --directory: the member's port for clients. [default: 1000 below PORT; a member keeps its own]",
+    help="With --directory: the member's port for clients. [default: as far from PORT as on the voters; a member"
+    " keeps its own]",
 )
 
 
@@ -116,7 +118,7 @@ def _open(directory: Path | None, client_port: int | None = None) -> ClusterDire
     return ClusterDirectory(directory, read("status/report")["members"])
 
 
-def _change(change: str, node_id: str, files: ClusterDirectory | None = None, **fields: str) -> Mapping[str, Any]:
+def _change(change: str, node_id: str, files: ClusterDirectory | None = None, **fields: object) -> Mapping[str, Any]:
     """Change a member in the cluster and then in its directory, and return the response."""
     found = write("members/change", {"id": node_id, "change": change, **fields}).content
     if "replaces" in fields:
@@ -222,17 +224,28 @@ def replace(old: str, new: str, address: str, directory: Path | None, client_por
 @click.argument("address", metavar="HOST:PORT")
 @_DIRECTORY
 @_CLIENT_PORT
-def move(node_id: str, address: str, directory: Path | None, client_port: int | None) -> None:
+@click.option("--force", is_flag=True, help="In a cluster of two voters: accept that writes fail until it has moved.")
+def move(node_id: str, address: str, directory: Path | None, client_port: int | None, force: bool) -> None:
     """Change the Raft address of the member ID to HOST:PORT. Then start it there.
 
     With --directory, its settings and its certificate get the new address: copy its directory, and install it again.
+    The other voters that respond must be a quorum.
 
     Example: artemis member move n2 10.0.0.9:9443 --directory cluster
     """
     raft = _check_member("ID", node_id, address)
     if files := _open(directory, client_port):
         files.move(node_id, raft, client_port)
-    _change("move", node_id, files, address=address)
+    try:
+        _change("move", node_id, files, address=address, force=force)
+    except CommandError as exc:
+        if not (force and isinstance(exc.__cause__, ArtemisError)):
+            raise
+        # Two voters commit the move only once the member runs at its new address, which takes its new directory.
+        if files is not None:
+            files.save_unconfirmed()
+        step = f"start {node_id} at {address}" if files is None else f"install {files.path / node_id} at {address}"
+        raise CommandError(f"the move is not committed yet: {step}, and then repeat the command", EXIT_UNKNOWN) from exc
     show({"id": node_id, "address": address}, [f"{node_id} is at {address}"])
 
 
@@ -242,13 +255,20 @@ def move(node_id: str, address: str, directory: Path | None, client_port: int | 
 @click.option("--replace", is_flag=True, help="With --restore: move existing data aside.")
 @click.option("--rejoin", is_flag=True, help="The member has lost its data: copy the state from the other members.")
 @click.option("--bootstrap", is_flag=True, help="The only member has lost its data: start a new, empty cluster.")
-@click.option("--force", is_flag=True, help="Discard edits in /etc/artemis, and restore into other voters.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Discard edits in /etc/artemis, accept TLS files that a reload rejects, and restore into other voters.",
+)
 def install(directory: Path, backup: str | None, replace: bool, rejoin: bool, bootstrap: bool, force: bool) -> None:
     """Install the member in DIRECTORY on this machine, and start it as the systemd service artemis. Requires root.
 
     The command install in that directory runs this. Settings and certificates go to /etc/artemis, and the data to
     /var/lib/artemis, where it is never overwritten. Repeat it to apply new settings or certificates. The first
     installation of a cluster's only member bootstraps the cluster.
+
+    It succeeds once the member is ready, or waits for other members. If changed files fail to start, it shows why, puts
+    the former files back, and starts them.
 
     Example: artemis member install n1 --restore artemis.backup
     """
@@ -260,13 +280,16 @@ def install(directory: Path, backup: str | None, replace: bool, rejoin: bool, bo
         raise click.UsageError("give only one of --restore, --rejoin and --bootstrap")
     if replace and not backup:
         raise click.UsageError("--replace requires --restore")
+    logging.getLogger("artemis.consensus").addHandler(logging.NullHandler())  # the command reports errors itself
     installation = Installation(directory, force=force)
     config = installation.config
     if bootstrap and len(config.peers) > 1:
         raise click.UsageError("--bootstrap is for a cluster of one; several empty members bootstrap by themselves")
     installation.prepare()
     restored = restore_data_dir(backup, config, replace=replace, force=force) if backup else None
-    installation.start(flags, is_restored=restored is not None)
+    state = installation.start(flags, is_restored=restored is not None)
+    if not state.is_ready:
+        hint(f"{config.node_id} is {state.text}")
     if restored is not None:
         report_restore(restored, config, "The cluster forms once all of them are running.")
     else:

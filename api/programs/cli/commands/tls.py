@@ -36,11 +36,25 @@ def tls() -> None:
     help="Networks that health checks may probe, such as 10.0.0.0/8. [default: none, so such checks are refused]",
 )
 @click.option("--backup-dir", metavar="PATH", help="Make each member save a backup there every six hours.")
-def init(directory: Path, members: tuple[str, ...], check_networks: tuple[str, ...], backup_dir: str | None) -> None:
+@click.option("--cluster-name", metavar="NAME", help="Name of the cluster, as in its backups. [default: artemis]")
+@click.option(
+    "--raft-port",
+    type=click.IntRange(1, 65535),
+    metavar="PORT",
+    help="Port at which the members connect to each other. [default: each member's PORT + 1000]",
+)
+def init(
+    directory: Path,
+    members: tuple[str, ...],
+    check_networks: tuple[str, ...],
+    backup_dir: str | None,
+    cluster_name: str | None,
+    raft_port: int | None,
+) -> None:
     """Create a CA, and a directory for each member with its certificate, its settings and the command install.
 
-    The member listens for clients at HOST:PORT, and for other members at PORT + 1000. The first member's certificate
-    expires after one year, and each further one three weeks after the previous one.
+    Clients reach the member at HOST:PORT. If HOST is a name, it listens on all addresses of its machine. The first
+    member's certificate expires after one year, and each further one three weeks after the previous one.
 
     Example: artemis tls init cluster n1=10.0.0.1:8443 n2=10.0.0.2:8443 n3=10.0.0.3:8443 --check-networks 10.0.0.0/8
     """
@@ -49,6 +63,7 @@ def init(directory: Path, members: tuple[str, ...], check_networks: tuple[str, .
     from artemis.api.programs.cli.directories import cluster
 
     clients: dict[str, Address] = {}
+    peers: dict[str, Address] = {}
     for member in members:
         node_id, _, address = member.partition("=")
         if not re.fullmatch(NAME, node_id):
@@ -57,13 +72,19 @@ def init(directory: Path, members: tuple[str, ...], check_networks: tuple[str, .
             raise click.UsageError(f"{member}: another member has this ID")
         try:
             clients[node_id] = Address(address)
-            clients[node_id].with_port(clients[node_id].port + RAFT_PORT_OFFSET)
+            peers[node_id] = clients[node_id].with_port(raft_port or clients[node_id].port + RAFT_PORT_OFFSET)
         except ValueError as exc:
-            raise click.UsageError(f"{member}: must be ID=HOST:PORT, with a PORT up to 64535") from exc
+            port_max = 65535 if raft_port else 65535 - RAFT_PORT_OFFSET
+            raise click.UsageError(f"{member}: must be ID=HOST:PORT, with a PORT up to {port_max}") from exc
+    if taken := set(clients.values()) & set(peers.values()):
+        raise click.UsageError(f"{min(taken)} would serve both clients and members: choose other ports")
+    if cluster_name is not None and not re.fullmatch(NAME, cluster_name):
+        raise click.BadParameter(f"must be {NAME_RULE}", param_hint="--cluster-name")
     if backup_dir is not None and not (backup_dir.startswith("/") and backup_dir.isprintable()):
         raise click.BadParameter("must be an absolute path on the members' machines", param_hint="--backup-dir")
     networks = _networks(check_networks)
-    cluster.create(directory, clients, {"check_networks": networks or None, "backup_dir": backup_dir})
+    shared = {"cluster_name": cluster_name, "check_networks": networks or None, "backup_dir": backup_dir}
+    cluster.create(directory, clients, peers, shared)
     first_id, first_address = next(iter(clients.items()))
     flags = ", the first time with --bootstrap" if len(clients) == 1 else ""
     lines = [
@@ -97,18 +118,19 @@ def issue(directory: Path, name: str, hosts: tuple[str, ...], days: int) -> None
     """Issue a certificate in DIRECTORY/NAME for a client, or renew a member's.
 
     DIRECTORY was created by init. For a member, NAME is its node id. Without HOST, the certificate keeps the names and
-    addresses of the one that it replaces.
+    addresses of the one that it replaces. A member's always has the host that it advertises.
 
     Example: artemis tls issue cluster n1
     """
     require_extra("server", "tls issue")
-    from artemis.api.programs.cli.directories import certificates, files
+    from artemis.api.programs.cli.directories import certificates, cluster, files
 
     if Path(name).name != name or name in ("", ".."):
         raise click.UsageError(f"{name!r}: must be a name for a directory in {directory}, without a slash")
     if wrong := [host for host in hosts if parse_host(host.removeprefix("*.")) is None]:
         raise click.UsageError(f"HOST must be one name or IP address, without a port, not {wrong[0]!r}")
-    issued = certificates.issue(directory, name, hosts or certificates.current_hosts(directory, name), days)
+    wanted = [*(hosts or certificates.current_hosts(directory, name)), *cluster.advertised_hosts(directory, name)]
+    issued = certificates.issue(directory, name, wanted, days)
     for path, content in issued.items():
         files.write(path, content)
     show({"directories": [str(directory / name)]}, [f"{directory / name}: cert.pem and key.pem are new"])

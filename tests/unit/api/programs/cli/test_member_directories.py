@@ -1,11 +1,9 @@
-"""The directories of ``artemis tls init``: changes of members, and installation. No node runs."""
+"""The directories of ``artemis tls init``, and changes of members. No node runs."""
 
 from __future__ import annotations
 
-import shlex
 import shutil
-import subprocess
-import tomllib
+import socket
 from pathlib import Path
 
 import pytest
@@ -14,39 +12,17 @@ from artemis.api.config.addresses import Address
 from artemis.api.config.sources import load
 from artemis.api.config.tls import load_certificates
 from artemis.api.jobs import backups
-from artemis.api.programs.cli import tools
 from artemis.api.programs.cli.authority import hosts_of
 from artemis.api.programs.cli.commands import member
-from artemis.api.programs.cli.directories import installation
 from artemis.api.programs.cli.output import CommandError
-from artemis.cluster import backup
 from artemis.cluster.upgrade_hold import PREVIOUS_RELEASE
 from artemis.consensus.members import ClusterMember, ConfigChange, Configuration, apply_change, format_address
-from tests.support import snapshots
-from tests.support.machines import Machine
-
-THREE = "n1=127.0.0.1:8443 n2=127.0.0.2:8443 n3=127.0.0.3:8443"
-
-
-def artemis(line):
-    return tools.main(shlex.split(line))
-
-
-def settings(name):
-    return tomllib.loads(Path("cluster", name, "member.toml").read_text())
-
-
-def append(name, line):
-    with Path("cluster", name, "member.toml").open("a") as file:
-        file.write(f"{line}\n")
+from artemis.errors import Unavailable
+from tests.support.cluster_directory import THREE, append, artemis, content, settings
 
 
 def hosts(name):
     return hosts_of(Path("cluster", name, "cert.pem").read_bytes())
-
-
-def content(directory="cluster"):
-    return {path: path.read_bytes() for path in Path(directory).rglob("*") if path.is_file()}
 
 
 def peers():
@@ -99,7 +75,17 @@ def test_init_can_be_repeated_but_changes_no_other_cluster():
     assert (content(), len(peers())) == (before, 3)
 
 
-@pytest.mark.parametrize("wrong", ["n1=127.0.0.1:1 n2=127.0.0.1:1", "n1=0.0.0.0:1", "n1=127.0.0.1:1 --backup-dir here"])
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        "n1=127.0.0.1:1 n2=127.0.0.1:1",
+        "n1=0.0.0.0:1",
+        "n1=127.0.0.1:1 --backup-dir here",
+        "n1=127.0.0.1:1 --cluster-name a/b",
+        "n1=127.0.0.1:1 --raft-port 1",
+        "n1=127.0.0.1:1 n2=127.0.0.1:2 --raft-port 3",
+    ],
+)
 def test_init_writes_nothing_that_a_node_would_refuse(wrong):
     assert (artemis(f"tls init other {wrong}"), Path("other").exists()) == (2, False)
 
@@ -107,7 +93,55 @@ def test_init_writes_nothing_that_a_node_would_refuse(wrong):
 def test_a_renewal_keeps_the_names_unless_it_gives_others():
     assert artemis("tls issue cluster n2 127.0.0.2 registry.example") == artemis("tls issue cluster n2") == 0
     assert hosts("n2") == ["n2", "registry.example", "127.0.0.2"]
-    assert (artemis("tls issue cluster n2 ::1"), hosts("n2")) == (0, ["n2", "::1"])
+    assert (artemis("tls issue cluster n2 ::1"), hosts("n2")) == (0, ["n2", "::1", "127.0.0.2"])
+
+
+def test_a_certificate_keeps_the_host_that_its_member_advertises_and_a_client_has_none():
+    text = Path("cluster/n1/member.toml").read_text().replace("https://127.0.0.1:", "https://one.example:")
+    Path("cluster/n1/member.toml").write_text(f"{text}mistyped = 1\n")
+    assert artemis("tls issue cluster n1 xds.example") == artemis("tls issue cluster shop xds.example") == 0
+    assert (hosts("n1"), hosts("shop")) == (["n1", "xds.example", "one.example"], ["shop", "xds.example"])
+
+
+def listens(name):
+    return [settings(name)[key] for key in ("listen", "raft_listen", "advertise")]
+
+
+def test_a_member_with_a_host_name_listens_on_all_addresses(monkeypatch):
+    def resolve(host, port):
+        if host == "unknown.test":
+            raise socket.gaierror
+        families = {"six.test": [socket.AF_INET6]}.get(host, [socket.AF_INET6, socket.AF_INET])
+        return [(family, socket.SOCK_STREAM, 0, "", (host, port)) for family in families]
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    assert artemis("tls init named a=one.test:443 b=six.test:443 c=unknown.test:443 d=localhost:443") == 0
+    found = [settings(f"../named/{name}")["listen"] for name in "abcd"]
+    assert found == ["0.0.0.0:443", "[::]:443", "0.0.0.0:443", "localhost:443"]
+    assert artemis("member add n4 four.test:9443 --directory cluster") == 0
+    assert listens("n4") == ["0.0.0.0:8443", "0.0.0.0:9443", "https://four.test:8443"]
+    assert artemis("member add n5 four.test:9444 --client-port 8443 --directory cluster") == 2
+    assert artemis("member move n2 two.test:9443 --directory cluster") == 0
+    assert listens("n2") == ["0.0.0.0:8443", "0.0.0.0:9443", "https://two.test:8443"]
+    assert artemis("member move n2 [::1]:9443 --directory cluster") == 0
+    assert listens("n2") == ["[::1]:8443", "[::1]:9443", "https://[::1]:8443"]
+
+
+def test_init_takes_the_name_and_the_raft_port_and_a_new_member_follows_them(members):
+    shutil.rmtree("cluster")
+    assert artemis(f"tls init cluster {THREE.replace('8443', '443')} --cluster-name shop --raft-port 9443") == 0
+    assert artemis("member add n4 127.0.0.4:9443 --directory cluster") == 0
+    assert listens("n4") == ["127.0.0.4:443", "127.0.0.4:9443", "https://127.0.0.4:443"]
+    assert [settings(name)["cluster_name"] for name in peers()] == ["shop"] * 4
+
+
+@pytest.mark.parametrize("change", ["add n4", "replace n2 n4"])
+def test_a_new_certificate_has_the_names_that_all_voters_share_except_those_of_members(change):
+    shared = "lb.example 127.0.0.100 n1 n2 127.0.0.1 127.0.0.2"
+    for name, own in ("n1", "two.example"), ("n2", ""), ("n3", "two.example"):
+        assert artemis(f"tls issue cluster {name} {shared} {own}") == 0
+    assert artemis(f"member {change} 127.0.0.4:9443 --directory cluster") == 0
+    assert hosts("n4") == ["n4", "lb.example", "127.0.0.4", "127.0.0.100"]
 
 
 @pytest.mark.slow
@@ -156,6 +190,16 @@ def test_the_directories_list_the_voters_and_those_that_will_vote():
     assert (settings("r2")["read_replica"], peers()["n2"]) == (True, voters)
     assert (artemis("member promote r2 --directory cluster"), peers()["n2"]) == (0, [*voters, "r2"])
     assert artemis("tls revoke cluster n1") == 0
+
+
+@pytest.mark.parametrize(("option", "address"), [("", "127.0.0.2:9443"), ("--force", "127.0.0.4:9443")])
+def test_only_a_forced_move_is_written_before_it_is_committed(monkeypatch, option, address):
+    def not_committed(_path, _body):
+        raise CommandError("it may still happen", 5) from Unavailable("no leader", definite=False)
+
+    monkeypatch.setattr(member, "write", not_committed)
+    assert artemis(f"member move n2 127.0.0.4:9443 --directory cluster {option}") == 5
+    assert (settings("n2")["raft_listen"], settings("n1")["peers"]["n2"]) == (address, address)
 
 
 def test_a_moved_member_gets_its_address_everywhere():
@@ -216,111 +260,3 @@ def test_a_wrong_change_changes_neither_the_cluster_nor_a_file(members, line):
     shutil.copytree("cluster", "keyless", ignore=shutil.ignore_patterns("ca-key.pem"))
     before = members.config, content(".")
     assert (artemis(f"member {line}"), (members.config, content("."))) == (2, before)
-
-
-# Installation
-
-
-@pytest.fixture
-def machine(tmp_path, monkeypatch):
-    return Machine(tmp_path / "root", monkeypatch)
-
-
-def test_the_install_command_passes_its_directory_and_its_options(tmp_path):
-    program = tmp_path / "bin" / "artemis"
-    program.parent.mkdir()
-    program.write_text('#!/bin/sh\nprintf "%s|" "$@"\n')
-    program.chmod(0o700)
-    (program.parent / "dirname").symlink_to(shutil.which("dirname"))
-    shutil.copytree("cluster/n1", "a copy")
-    printed = subprocess.check_output(["a copy/install", "--restore", "x y"], env={"PATH": str(program.parent)})
-    assert printed == b"member|install|--restore|x y|--|a copy|"
-
-
-def test_a_failed_program_is_reported():
-    with pytest.raises(CommandError, match="failed: why"):
-        installation.run("sh", "-c", "echo why >&2; exit 1")
-    assert (installation.run("sh", "-c", "exit 1", check=False), installation.run("true")) == (None, "")
-
-
-@pytest.mark.slow
-def test_an_installed_member_needs_nothing_from_its_directory(machine, tmp_path):
-    backups_dir = tmp_path / 'back "ups" 100%'
-    assert artemis(f"tls init other {THREE} --backup-dir '{backups_dir}'") == 0
-    machine.failing = ("id ",)
-    assert machine.install("other/n1") == 0
-    shutil.rmtree("other")
-    ((_, *flags),) = machine.starts
-    assert flags == ["--config", str(machine.etc / "member.toml")]
-    config = load({}, {}, flags[1])
-    assert settings(machine.etc)["tls_key_file"] == str(machine.etc / "key.pem")
-    assert (config.data_dir, config.backup.dir) == (machine.data_dir, backups_dir)
-    assert load_certificates(config).problems() == []
-    assert {f"chown artemis: {backups_dir}", "systemctl enable artemis"} <= set(machine.calls)
-    assert machine.calls[1].startswith("useradd --system")
-    assert f'"-{tmp_path}/back \\"ups\\" 100%%"\n' in machine.unit.read_text()
-    assert "\nWorkingDirectory=/etc/artemis\n" in machine.unit.read_text()
-    if shutil.which("systemd-analyze"):
-        done = subprocess.run(["systemd-analyze", "verify", "--man=no", machine.unit], capture_output=True, check=False)
-        assert (done.returncode, done.stderr) == (0, b"")
-
-
-@pytest.mark.parametrize(("place", "code"), [("home/ann", 2), ("tmp", 2), ("var/tmp", 2), ("homes", 0), ("srv", 0)])
-def test_an_installation_refuses_a_backup_directory_that_the_unit_would_hide(machine, place, code):
-    assert artemis(f"tls init other {THREE} --backup-dir {machine.root / place / 'backups'}") == 0
-    assert (machine.install("other/n1"), machine.etc.exists()) == (code, code == 0)
-
-
-@pytest.mark.slow
-def test_only_the_first_installation_of_a_lone_member_bootstraps(machine):
-    assert artemis("tls init lone n1=127.0.0.1:8443") == 0
-    machine.failing = ("systemctl restart",)
-    assert machine.install("lone/n1") == 1
-    machine.failing = ()
-    assert machine.install("lone/n1") == 0
-    shutil.rmtree(machine.data_dir)
-    assert machine.install("lone/n1") == machine.install("lone/n1", "--rejoin") == 0
-    machine.restart()
-    assert [start[3:] for start in machine.starts] == [["--bootstrap"], [], ["--rejoin"], []]
-
-
-@pytest.mark.slow
-def test_a_new_installation_restarts_only_for_new_settings_and_keeps_edits(machine, capsys):
-    assert machine.install("cluster/n1") == artemis("tls issue cluster n1") == machine.install("cluster/n1") == 0
-    assert (machine.etc / "cert.pem").read_bytes() == Path("cluster/n1/cert.pem").read_bytes()
-    assert (machine.calls[-1], len(machine.starts)) == ("systemctl reload-or-restart artemis", 1)
-    assert artemis("member remove n3 --directory cluster") == machine.install("cluster/n1") == 0
-    assert len(machine.starts) == 2
-    append(machine.etc, f'upgrade_hold = "{PREVIOUS_RELEASE}"')
-    assert machine.install("cluster/n1") == 2
-    assert "has its own upgrade_hold" in capsys.readouterr().err
-    assert machine.install("cluster/n1", "--force") == 0
-
-
-def backup_of(*voters):
-    named = [backup.Member(name, f"10.0.0.{name[1]}:9443", True) for name in voters]
-    label, state = backup.Label("artemis", "n1", "", 1), snapshots.busy().registry.freeze()
-    Path("saved").write_bytes(b"".join(backup.encode(label, state, [*named, backup.Member("r1", "r:1", False)])))
-    return "saved"
-
-
-@pytest.mark.slow
-def test_an_installation_never_overwrites_data_and_never_leaves_it_behind(machine):
-    file = backup_of("n1", "n2", "n3")
-    assert machine.install("cluster/n1", "--restore", file) == 0
-    before = content(machine.root)
-    assert machine.install("cluster/n1", "--restore", file) == machine.install("cluster/n2", "--force") == 2
-    assert (machine.install("cluster/n1"), content(machine.root)) == (0, before)
-    assert artemis(f"snapshot restore {file} --config cluster/n1/member.toml") == 0
-    assert (Path("cluster/n1/data").is_dir(), machine.install("cluster/n1")) == (True, 2)
-
-
-@pytest.mark.slow
-def test_a_restore_requires_the_voters_of_the_backup(machine, capsys):
-    file = backup_of("n1", "n2", "n4")
-    assert artemis(f"snapshot inspect {file}") == 0
-    assert capsys.readouterr().out.endswith("n4=10.0.0.4:9443\nlearners          r1=r:1\n")
-    restore = f"snapshot restore {file} --config cluster/n2/member.toml"
-    assert (artemis(restore), machine.install("cluster/n1", "--restore", file), machine.starts) == (2, 2, [])
-    assert 'set peers = "n1=10.0.0.1:9443,n2=10.0.0.2:9443,n4=10.0.0.4:9443"' in capsys.readouterr().err
-    assert (Path("cluster/n2/data").exists(), artemis(f"{restore} --force")) == (False, 0)
