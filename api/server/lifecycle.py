@@ -37,10 +37,10 @@ from artemis.api.server.config import NodeApplication, ServerConfig
 from artemis.api.server.connection_limiter import ConnectionLimiter
 from artemis.api.server.header_cache import ParsedHeaderCache
 from artemis.api.server.http_protocol import HttpProtocol
+from artemis.api.server.plain_http import PlainHttpLog
 from artemis.api.server.request_age import RequestAgeTracker
 from artemis.api.server.slow_clients import SlowClientMonitor
 from artemis.api.server.socket_protocol import MESSAGE_BYTES_MAX, PING_S, PONG_S, SocketProtocol
-from artemis.api.server.statuses import TLS_REQUIRED
 from artemis.consensus.status import REMOVED
 from artemis.consensus.tls.certificates import Certificates
 from artemis.consensus.tls.connection import TlsConnection
@@ -125,6 +125,7 @@ class _Server(uvicorn.Server):
         self._listeners = parts.listeners
         self._backlog_empty_at = parts.backlog_empty_at
         self._asked_to_stop = asked_to_stop
+        self._plain_http = PlainHttpLog()
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup([])
@@ -147,7 +148,7 @@ class _Server(uvicorn.Server):
             http,
             certificates.client_failed,
             later=http.queue_handshake,
-            plain_response=TLS_REQUIRED,
+            on_plain_http=self._plain_http.refuse,
         )
 
     async def main_loop(self) -> None:

@@ -7,16 +7,6 @@ from typing import Final
 
 _CONSUL_LOCK_PATHS: Final = ("/v1/kv/", "/v1/session/", "/v1/txn")
 
-_TLS_REQUIRED_BODY = (
-    b'{"message":"this port requires TLS; use https:// and pass the cluster\'s CA with --cacert, or verify= in Python"}'
-)
-TLS_REQUIRED = (
-    b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\ncontent-type: application/json\r\n"
-    b"x-artemis-reason: tls-required\r\n"
-    b"x-artemis-outcome: not-applied\r\ncontent-length: %d\r\n\r\n%b" % (len(_TLS_REQUIRED_BODY), _TLS_REQUIRED_BODY)
-)
-"""The response to plain HTTP on a TLS port. It is a 503 because clients do not try another node after a 400."""
-
 
 def serves_consul_locks(path: str) -> bool:
     """Whether a path belongs to Consul's keys, sessions or transactions. Their clients match the text of errors."""

@@ -14,6 +14,7 @@ import msgspec
 from artemis.client import error_messages
 from artemis.client.connection import wire
 from artemis.client.connection.actions import HttpResponse
+from artemis.client.connection.transport_errors import PASS_CA
 from artemis.client.connection.wire import BaseResponse, RegistryResponse, WireFailedInstance, from_wire
 from artemis.client.errors import BelowMinimum, ConditionFailed, Refused, ServiceDenied
 from artemis.client.results import (
@@ -265,7 +266,10 @@ def _classify_http_status(raw: HttpResponse) -> Retryable | ArtemisError | None:
         return None
     text = _error_message(raw.body)
     if raw.status >= 500 or raw.status in RETRYABLE_HTTP:
-        return Retryable(f"HTTP {raw.status} {text}".rstrip(), _reason_code(raw))
+        reason_code = _reason_code(raw)
+        if reason_code == "tls-required":  # the node's message is for any client, so it names no option
+            text = f"this port requires TLS; use https:// and {PASS_CA}"
+        return Retryable(f"HTTP {raw.status} {text}".rstrip(), reason_code)
     if raw.status in (400, 422):
         return _invalid_input(raw, text or "not understood (HTTP 400)")
     if denied := raw.headers.get(DENIED_SERVICE):

@@ -29,7 +29,7 @@ _CERTIFICATE_ALERTS = (
 _NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG", "UNKNOWN_PROTOCOL")
 """The codes that different versions of OpenSSL report if the reply to a handshake is plain HTTP."""
 _SSL_ERROR_TEXT = re.compile(r"\[SSL: (?P<code>\w+)\] (?P<explanation>.*?)(?: \(_ssl\.c:\d+\))?$")
-_PASS_CA = "pass the cluster's CA with --cacert, or verify= in Python"
+PASS_CA = "pass the cluster's CA with --cacert, or verify= in Python"
 
 
 class _TlsError(NamedTuple):
@@ -97,7 +97,7 @@ def _describe(exc: Exception, url: str, *, is_first_contact: bool) -> str:
         return reason
     # Many proxies close the connection without a response if plain HTTP reaches a TLS port.
     if url.startswith("http:") and isinstance(exc, httpx.ReadError | httpx.WriteError | httpx.RemoteProtocolError):
-        return f"{reason.rstrip('.')}; if the node uses TLS, use https:// and {_PASS_CA}"
+        return f"{reason.rstrip('.')}; if the node uses TLS, use https:// and {PASS_CA}"
     return reason
 
 
@@ -108,7 +108,7 @@ def _describe_tls_error(error: _TlsError) -> str:
             return f"TLS: {explanation}; use a host that the node's certificate names"
         if "expired" in explanation or "not yet valid" in explanation:
             return f"TLS: {explanation}; renew the node's certificate, or correct this machine's clock"
-        return f"TLS: {explanation}; {_PASS_CA}"
+        return f"TLS: {explanation}; {PASS_CA}"
     if code in _NOT_TLS:
         return "TLS: the node does not use TLS on this port; use http://"
     if code.endswith("CERTIFICATE_REQUIRED"):

@@ -45,7 +45,8 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
 
     Data written during the handshake is sent after it. ``failed`` receives the error if TLS ends the connection. If
     ``later`` is given, it schedules the handshake, which lets the server throttle that CPU-heavy step.
-    ``plain_response`` is sent, unencrypted, to a peer that begins with an HTTP request instead of a handshake.
+    ``on_plain_http`` receives the IP address of a peer that begins with an HTTP request instead of a handshake, and
+    returns the response, which is sent unencrypted.
     """
 
     def __init__(
@@ -56,7 +57,7 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         *,
         later: Defer | None = None,
         server_side: bool = True,
-        plain_response: bytes = b"",
+        on_plain_http: Callable[[str], bytes] | None = None,
     ) -> None:
         super().__init__()
         self._incoming = ssl.MemoryBIO()
@@ -66,7 +67,7 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         self._server_side = server_side
         self._protocol = cast(asyncio.Protocol, protocol)
         self._on_error = failed
-        self._plain_response = plain_response
+        self._on_plain_http = on_plain_http
         self._defer = later
         """None once the handshake has started."""
         self._cancel_deferred: Callable[[], None] | None = None
@@ -119,8 +120,9 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
                 if self._handshake_done or self._try_handshake():
                     ended = ended or self._read(parts)
         except ssl.SSLError as exc:
-            if self._plain_response and not self._handshake_done and _HTTP_REQUEST.match(data):
-                self._tcp.write(self._plain_response)
+            if self._on_plain_http is not None and not self._handshake_done and _HTTP_REQUEST.match(data):
+                peer = self._tcp.get_extra_info("peername")  # None if it has already reset the connection
+                self._tcp.write(self._on_plain_http(peer[0] if peer else "an unknown address"))
             else:
                 self._flush()  # the alert, which tells the other end why
             self._on_error(exc)

@@ -35,6 +35,10 @@ _CODES = {
     EXIT_FORBIDDEN: "not-allowed",
     EXIT_UNKNOWN: "unknown-outcome",
 }
+TOKEN_ADVICE = (
+    ". Pass a token with --token-file or ARTEMIS_TOKEN."
+    " Each node has an admin token, which only it accepts, in the file admin-token in its data directory."
+)
 _FORBIDDEN = ("http-401", "http-403", "no-permission")
 _UNKNOWN_TO_NODE = ("unknown-route", "unknown-field", "unknown-parameter")
 _SELF_EXPLANATORY = ("http-401", "http-403", "http-409", "below-minimum", "irreversible", "not-found")
@@ -68,7 +72,7 @@ def to_command_error(error: ArtemisError) -> CommandError:
         exit_code = EXIT_USAGE
     else:
         exit_code = EXIT_NO if code else EXIT_UNAVAILABLE
-    advice = ". Pass a token with --token-file or ARTEMIS_TOKEN." if code == "http-401" else ""
+    advice = TOKEN_ADVICE if code == "http-401" else ""
     if error.reason_code in _UNKNOWN_TO_NODE:
         advice = ". The node may run an older version than this command; see artemis status."
     message = with_advice(_message_of(error), error.reason_code, "command")

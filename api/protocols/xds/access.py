@@ -49,7 +49,7 @@ class StreamGrants:
             principal = self._guard.authorize(XDS, credentials, XDS.name)
         except DENIALS as denial:
             if isinstance(denial, Unauthenticated) and not stream.headers and not stream.certificate_names:
-                # The message for HTTP points to the admin token, which does not belong in a bootstrap file.
+                # Unlike the message for HTTP, this one says how a token gets into a bootstrap file.
                 self._send(Deny(stream.stream_id, "UNAUTHENTICATED", _NO_CREDENTIALS))
             else:
                 self._deny(stream.stream_id, denial)

@@ -57,7 +57,8 @@ PREFIX = "artemis_"
 """Lets secret scanners recognise a token that was published by mistake."""
 OWN_FILE = "admin-token"
 """Name of the file in the data directory that holds the node's own token."""
-OWN_TOKEN_HINT = f"Each node has an admin token in the file {OWN_FILE} in its data directory"
+_TOKEN_ADVICE = "Give this client a token with that permission, from artemis token create"
+"""For any client. Only the commands and the console, which operators use, point to a node's own admin token."""
 
 
 class Authorizer:
@@ -130,7 +131,7 @@ class Authorizer:
             self._log_denial(credentials.address, "token", exc.message, refused=enforced)
             if enforced and isinstance(exc, Unauthenticated) and not is_jwt(credentials.secret or b""):
                 raise Unauthenticated(
-                    exc.message, advice=f"This requires {_requirement(permission)}. {OWN_TOKEN_HINT}"
+                    exc.message, advice=f"This requires {_requirement(permission)}. {_TOKEN_ADVICE}"
                 ) from None
             if enforced:
                 raise
@@ -148,7 +149,7 @@ class Authorizer:
         if not enforced:
             return principal
         if principal.is_anonymous:
-            raise Unauthenticated(message, advice=OWN_TOKEN_HINT)
+            raise Unauthenticated(message, advice=_TOKEN_ADVICE)
         raise PermissionDenied(message)
 
     def identify(self, credentials: ClientCredentials) -> Principal:

@@ -59,7 +59,7 @@ KEY_SEARCHES_MAX: Final = 1_000
 """Most unknown signing keys that are searched for at once. Further keys start no search, as fetches are already
 running."""
 
-UNKNOWN_TOKEN: Final = "the token is unknown; the admin-token of a member is valid on that member only"
+UNKNOWN_TOKEN: Final = "the token is unknown"
 _NO_POLICY: Final = (Policy(NO_PERMISSION),)
 
 

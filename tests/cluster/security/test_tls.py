@@ -201,6 +201,8 @@ def test_a_secure_cluster_from_the_files_of_one_command(tmp_path: Path, capsys: 
         assert tools.main([*admin, "delete", "c i"]) == 2
         assert "error: id: " in capsys.readouterr().err
         assert all("TLS" not in node.log_tail(100) for node in nodes)
+        assert httpx.get(f"http://{addresses['n2']}/readyz", timeout=READY_S).status_code == 503
+        until(lambda: f"refused {HOST}: it sent plain HTTP to a TLS port" in nodes[1].log_tail(100))
     finally:
         for node in nodes:
             node.strike()

@@ -95,10 +95,20 @@ def test_a_token_ends_at_its_time_or_when_it_is_deleted() -> None:
     assert (
         site.ask(SERVICES, {}, **passing)
         .json()["message"]
-        .startswith("token passing has expired. This requires the read permission. Each node has an admin")
+        .startswith("token passing has expired. This requires the read permission. Give this client a token")
     )
     asyncio.run(site.node.propose(DeleteToken("read"), timeout_ms=1_000))
     assert site.ask(SERVICES, {}, **deleted).status_code == 401
+
+
+@pytest.mark.parametrize("path", ["/api/discovery/prometheus", "/eureka/apps", "/api/tokens"])
+def test_a_denial_advises_no_admin_token_and_no_option_of_a_command(path: str) -> None:
+    site = Site()
+    for headers in {}, bearer("unknown"):
+        response = site.ask(path, method="GET", **headers)
+        assert response.status_code == 401
+        assert "Give this client a token with that permission" in response.text
+        assert not any(advice in response.text for advice in ("admin-token", "admin token", "--"))
 
 
 @pytest.mark.parametrize(("days", "reason"), [(None, authenticator.UNKNOWN_TOKEN), (1, "token read has expired")])

@@ -17,7 +17,7 @@ from artemis.api.programs.cli.apply.run import cluster_error
 from artemis.api.programs.cli.commands.status import is_tls_failure
 from artemis.api.programs.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, to_command_error
 from artemis.api.programs.mirror.leadership import is_lock_unsupported
-from artemis.api.server.statuses import TLS_REQUIRED
+from artemis.api.server.plain_http import TLS_REQUIRED
 from artemis.client import ArtemisClient, ArtemisError, InvalidInput, RetryPolicy, Unavailable, error_messages
 from tests.simulation.harness.directed import engine_of, new_cluster, settle
 from tests.support.applying import Site
@@ -182,6 +182,7 @@ def test_plain_http_on_a_tls_port_is_a_tls_failure(form):
     head, body = TLS_REQUIRED.decode().split("\r\n\r\n")
     response = httpx.Response(503, headers=[line.split(": ") for line in head.split("\r\n")[1:]], content=body)
     assert "requires TLS" in body
+    assert "--cacert" not in body, "Nomad and Spring show this message too"
     assert is_tls_failure(error_from(form(response)))
     assert not is_tls_failure(error_from(form(httpx.Response(503, json={"message": "no leader"}))))
 

@@ -12,6 +12,7 @@ import random
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
+from http import HTTPStatus
 from itertools import chain, count
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, cast
@@ -27,6 +28,7 @@ from artemis.api.programs.cli.output import (
     EXIT_FORBIDDEN,
     EXIT_UNAVAILABLE,
     EXIT_USAGE,
+    TOKEN_ADVICE,
     CommandError,
     hint,
     printable,
@@ -176,6 +178,7 @@ def restore_data_dir(file: str, config: Config, *, replace: bool = False, force:
             f' members have the same list: set peers = "{_peers(voters)}". To restore into other members, give all of'
             " them the same peers, and add --force",
             EXIT_USAGE,
+            TOKEN_ADVICE,
         )
     digest = backup.digest(found.registry)
     former_version = hold_for(found.registry.log_format)
@@ -290,9 +293,7 @@ def _download(file: str, consistency: str) -> dict[str, object]:
                 if has_begun := response.status_code == httpx.codes.OK:
                     return _save_to_file(response, Path(file)) if stdout is None else _save_to_stream(response, stdout)
                 response.read()
-                can_be_stale = response.status_code == httpx.codes.SERVICE_UNAVAILABLE and consistency != "stale"
-                advice = "; --stale saves its local state" if can_be_stale else ""
-                failures.append(f"{url}: {response.json()['message']}{advice}")
+                failures.append(f"{url}: {response.json()['message']}{_advice(response, consistency)}")
                 if response.status_code in (httpx.codes.UNAUTHORIZED, httpx.codes.FORBIDDEN):
                     exit_code = EXIT_FORBIDDEN
         except (httpx.HTTPError, httpx.InvalidURL, DataDamaged, ValueError, KeyError) as exc:
@@ -304,6 +305,17 @@ def _download(file: str, consistency: str) -> dict[str, object]:
         except OSError as exc:
             raise CommandError(f"{output_name(file)}: {exc.strerror or exc}", EXIT_USAGE) from exc
     raise CommandError("; ".join(failures), exit_code)
+
+
+def _advice(response: httpx.Response, consistency: str) -> str:
+    """The options that may help after a node has refused a download, to follow the node's message."""
+    if response.headers.get("x-artemis-reason") == "tls-required":
+        return " with --cacert"
+    if response.status_code == HTTPStatus.UNAUTHORIZED:
+        return TOKEN_ADVICE
+    if response.status_code == HTTPStatus.SERVICE_UNAVAILABLE and consistency != "stale":
+        return "; --stale saves its local state"
+    return ""
 
 
 def _summary_in(response: httpx.Response) -> Summary:

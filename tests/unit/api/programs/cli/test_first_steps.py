@@ -23,7 +23,7 @@ from artemis.api.programs.cli import tools
 from artemis.api.programs.cli.commands import config as config_command
 from artemis.api.programs.cli.commands import status as status_command
 from artemis.api.programs.mirror.connections import artemis_client
-from artemis.api.server.statuses import TLS_REQUIRED
+from artemis.api.server.plain_http import TLS_REQUIRED
 from artemis.client import ArtemisClient, AsyncArtemisClient, InvalidInput, Refused, RetryPolicy, Unavailable
 from artemis.consensus.tls.connection import TlsConnection
 from jepsen_lite.waiting import until
@@ -349,7 +349,7 @@ def running(protocol):
 
 def tls_port(context, plain_response=TLS_REQUIRED):
     """The TLS layer of a node. Without ``plain_response``, it closes a plain connection silently, as proxies do."""
-    return running(lambda: TlsConnection(context, Silent(), lambda _: None, plain_response=plain_response))
+    return running(lambda: TlsConnection(context, Silent(), lambda _: None, on_plain_http=lambda _: plain_response))
 
 
 class Silent(asyncio.Protocol):
