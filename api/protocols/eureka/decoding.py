@@ -225,6 +225,25 @@ def _ports(sent: _Element) -> tuple[PortInfo | None, PortInfo | None]:
     return valid("port", plain, DEFAULT_PORT), valid("securePort", secure, DEFAULT_SECURE_PORT)
 
 
+def lease_ttl_ms(value: object, lease: LeaseInfo, warnings: WarningList, *, is_xml: bool) -> int:
+    """The TTL of the registration ``value``, from which ``decode_instance`` has decoded ``lease``.
+
+    Eureka keeps an instance for twice its duration, so there a client can renew more slowly than its lease ends.
+    """
+    ttl_ms = lease.duration_in_secs * 1000
+    if lease.duration_in_secs > lease.renewal_interval_in_secs:
+        return ttl_ms
+    # ``lease`` has the default for a missing interval, which does not say how often that client renews.
+    sent = _Element(value, "instance", warnings, is_xml=is_xml).child("leaseInfo")
+    if sent is None or (sent.integer("renewalIntervalInSecs") or 0) <= 0:
+        return ttl_ms
+    warnings.add(
+        f"instance.leaseInfo.durationInSecs: should be longer than renewalIntervalInSecs, which is"
+        f" {lease.renewal_interval_in_secs}. As in Eureka, it counts as {2 * lease.duration_in_secs}."
+    )
+    return 2 * ttl_ms
+
+
 def _port(sent: _Element | None, default: PortInfo) -> PortInfo | None:
     if sent is None:
         return None

@@ -81,7 +81,7 @@ class EurekaService:
         self._clock = clock
 
     async def register(
-        self, call: CallContext, sent: Instance, fields: EurekaFields, expected_revision: int | None = None
+        self, call: CallContext, sent: Instance, fields: EurekaFields, ttl_ms: int, expected_revision: int | None = None
     ) -> int:
         """Register or replace an instance.
 
@@ -107,7 +107,6 @@ class EurekaService:
             merged = replace(dated, override=override, service_up_timestamp=self._up_since(stored, status))
             region_id = self._registration.region_id if record is None else record.instance.region_id
             instance, foreign = self._storable(sent.replace(region_id=region_id, status=canonical(status)), merged)
-            ttl_ms = merged.lease_info.duration_in_secs * 1000
             return [self._registration.registration_step(call, instance, ttl_ms, POLICY, foreign)]
 
         subject = Subject(sent.service_id, sent.instance_id, expected_revision)

@@ -75,6 +75,21 @@ def test_other_protocols_get_a_url_that_leads_to_the_enabled_port(api, fields, u
     assert shown(api).items() >= {name: value for name, value in fields.items() if value is not None}.items()
 
 
+@pytest.mark.parametrize(
+    ("interval_s", "duration_s", "ttl_s"), [(6, 4, 8), (6, 6, 12), (6, 7, 7), (None, 4, 4), (0, 4, 4), (100, 0, 180)]
+)
+def test_a_lease_that_would_end_before_its_renewal_is_doubled(cluster, api, interval_s, duration_s, ttl_s):
+    response = register(api, leaseInfo={"renewalIntervalInSecs": interval_s, "durationInSecs": duration_s})
+    assert (f"it counts as {ttl_s}." in response.headers.get("warning", "")) == (ttl_s != duration_s)
+    assert shown(api)["leaseInfo"]["durationInSecs"] == (duration_s or 90)
+    put(api, f"{PATH}/metadata?color=blue")  # stores the registration again
+    put(api, PATH)
+    cluster.advance(ttl_s * 1000 - 500)
+    assert looked_up(api)
+    cluster.advance(1_500)
+    assert not looked_up(api)
+
+
 def test_a_duration_of_zero_is_the_default(cluster, api):
     register(api, leaseInfo={"durationInSecs": 0})
     cluster.advance(89_000)
