@@ -29,6 +29,7 @@ from artemis.api.service.consul.agents import Host
 from artemis.api.service.discovery.routing import EMPTY_TABLE, RoutingTable
 from artemis.api.service.slicing import Slicer
 from artemis.common.text import url_host
+from artemis.consensus.status import NodeStatus
 from artemis.model import Member, Record, canonical
 
 _STATUS_CODES = {
@@ -89,6 +90,8 @@ class AgentRoutes:
             "agent": self._agent_stats(request, host),
             "consul": self._cluster_stats(result, len(members), is_member=is_member),
         }
+        if is_member:
+            stats["raft"] = _raft_stats(self._deps.node.status())
         described = {"Config": config, "Member": member, "Stats": stats, "Meta": NODE_META | meta}
         return result.response(orjson.dumps(described))
 
@@ -243,3 +246,15 @@ async def _health_response(
         response.content_type = b"text/plain; charset=utf-8"
         return response
     return await _respond(result, body, status_code, (b"x-consul-reason", text))
+
+
+def _raft_stats(status: NodeStatus) -> dict[str, str]:
+    """What a Consul server says about its log. Clients that find a leader in ``Stats`` read this without checking."""
+    return {
+        "applied_index": str(status.applied_index),
+        "commit_index": str(status.commit_index),
+        "last_log_index": str(status.last_log_index),
+        "last_snapshot_index": str(status.snapshot_index),
+        "state": status.role.capitalize(),
+        "term": str(status.term),
+    }

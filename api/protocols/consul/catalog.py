@@ -83,6 +83,7 @@ class CatalogRoutes:
         self._deps = deps
         self._catalog = deps.layer.catalog
         self._nodes = deps.layer.consul.nodes
+        self._pull_outs = deps.layer.consul.pull_outs
         self._queries = queries
         self._rows = rows
         self._filters = filters
@@ -157,7 +158,9 @@ class CatalogRoutes:
         # members, is synthesized and has no revision, so its version includes the revision of the nodes.
         is_members = canonical(service_id) == MEMBERS_SERVICE
         nodes = self._nodes.revision("any") if is_members else 0
-        return self._catalog.service_version(service_id), self._rows.version(region, with_health=is_members), nodes
+        pull_outs = self._pull_outs.version_for(self._catalog.whole_service(service_id))
+        members = self._rows.version(region, with_health=is_members)
+        return self._catalog.service_version(service_id), pull_outs, members, nodes
 
     # The whole catalog
 
@@ -279,7 +282,7 @@ class CatalogRoutes:
         def version() -> Hashable:
             nodes = 0 if region else self._nodes.revision("any")
             members = self._rows.version(region, with_health=True)
-            return self._catalog.list_version(regions), members, nodes
+            return self._catalog.list_version(regions), self._pull_outs.version(), members, nodes
 
         return Content(
             ("consul", name or request.parsed(body_key), region, scope),

@@ -25,6 +25,7 @@ from artemis.api.service.checks.text import check_name
 from artemis.api.service.consul.catalog import CatalogWrite
 from artemis.checks import definitions
 from artemis.checks.definitions import CheckDefinition
+from artemis.model import canonical
 
 STATUSES: tuple[Status, ...] = ("passing", "warning", "critical")
 TIMEOUT_MS = 10_000
@@ -68,7 +69,10 @@ def agent_service(body: object, settings: HttpSettings, warnings: WarningList) -
                 f"ID: is too long for the id of a check, or has control characters. That ends in {check_id[-17:]}."
             )
         name = check.text("Name") or f"Service '{service.name}' check"
-        check.refuse("a check belongs to the service that it is registered with", "ServiceID")
+        if canonical(check.text("ServiceID")) not in ("", canonical(service.id)):
+            # Consul ignores the field, and would hide this service when a check that was meant for another fails.
+            rule = f"must be {shown(service.id)}, because a check belongs to the service that it is registered with"
+            raise bad_request(f"{check.path('ServiceID')}: {rule}")
         requests.append(_check(check, check_id, name, settings, removes=True))
     return service, requests
 

@@ -7,7 +7,7 @@ some services) wrote the description, it applies only to those services.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from importlib.metadata import version
 from typing import Any, NamedTuple
 from uuid import NAMESPACE_DNS, uuid5
@@ -25,10 +25,13 @@ from artemis.api.protocols.consul.primary import with_role
 from artemis.api.service.checks.text import short_reason_text
 from artemis.api.service.consul.nodes import MEMBERS_SERVICE, NodeReads, applies_within, member_entry, member_node
 from artemis.api.service.consul.presenting import describe
+from artemis.api.service.consul.pull_outs import PullOutReads
 from artemis.api.service.discovery.routing import RoutingTable
 from artemis.catalog.alarms import Scope
 from artemis.consul.model import NodeCheck, NodeEntry
+from artemis.consul.sweep import SERVICE_MAINTENANCE
 from artemis.model import CheckStatus, Member, Record, canonical
+from artemis.traffic.model import TrafficOperation
 
 Json = dict[str, Any]
 VERSION = version("artemis-registry")
@@ -91,8 +94,11 @@ class ListedService(NamedTuple):
 class Encoder:
     """Encodes instances and nodes, given a snapshot of the cluster's members and their health."""
 
-    def __init__(self, datacenter: str, members: Mapping[Member, bool], nodes: NodeReads | None) -> None:
+    def __init__(
+        self, datacenter: str, members: Mapping[Member, bool], nodes: NodeReads | None, pull_outs: PullOutReads
+    ) -> None:
         """``members``: whether each is alive. ``nodes``: None for another datacenter."""
+        self.pull_outs = pull_outs
         self.datacenter = datacenter
         self.members = members
         self._member_nodes = {canonical(each.node_id): member_node(each) for each in members}
@@ -117,10 +123,13 @@ class Encoder:
             share = NO_SHARE  # Consul forbids the weight 0, so only the check can show it
         if share is not None:
             checks.append(share_check(service, share))
-        pulled_out = table.state(record, instance) is State.PULLED_OUT
-        node_explains_it = any(check["Type"] == "maintenance" for check in node_checks)
-        if pulled_out and (registration.maintenance is not None or not node_explains_it):
-            checks.append(_maintenance("Service", f"_service_maintenance:{service.id}", registration.maintenance))
+        if table.state(record, instance) is State.PULLED_OUT:
+            check_id, operations = f"_service_maintenance:{service.id}", self.pull_outs.hiding(record, instance)
+            # A bring-back ends maintenance mode without changing the registration, which then has an outdated reason.
+            if registration.maintenance is not None and any(each.name == SERVICE_MAINTENANCE for each in operations):
+                checks.append(_maintenance("Service", check_id, registration.maintenance))
+            elif not any(check["Type"] == "maintenance" for check in node_checks):
+                checks.append(_pull_out(check_id, operations))
         rows = [encode_check(node["Node"], check, service, record.revision) for check in checks]
         return Entry(node, encode_service(service, record.revision), rows, node_checks, record.source == "failover")
 
@@ -239,8 +248,8 @@ class Encoder:
 class RemoteEncoder(Encoder):
     """Encodes the instances imported from another region for a ``?dc=`` request, without ``@region`` in their ids."""
 
-    def __init__(self) -> None:
-        super().__init__("", {}, None)
+    def __init__(self, pull_outs: PullOutReads) -> None:
+        super().__init__("", {}, None, pull_outs)
 
     def _describe_import(self, record: Record) -> Registration | None:
         return describe(without_region(record, in_instance_id=True))
@@ -316,11 +325,16 @@ def _output(status: CheckStatus) -> str:
     return short_reason_text(status.reason, status.code)
 
 
-def _maintenance(subject: str, check_id: str, reason: str | None) -> Check:
-    """The check that represents maintenance mode or, if ``reason`` is None, an operator's draining of the instance."""
-    notes = "" if reason is None else reason or _NO_REASON.format(subject.lower())
-    output = f"status: {State.PULLED_OUT}" if reason is None else ""
-    return Check(check_id, f"{subject} Maintenance Mode", notes, "maintenance", "critical", output)
+def _maintenance(subject: str, check_id: str, reason: str) -> Check:
+    notes = reason or _NO_REASON.format(subject.lower())
+    return Check(check_id, f"{subject} Maintenance Mode", notes, "maintenance", "critical", "")
+
+
+def _pull_out(check_id: str, operations: Sequence[TrafficOperation]) -> Check:
+    """The check that shows pull-outs as maintenance mode, with the reason of the latest. A Eureka override has none."""
+    latest = max(reversed(operations), key=lambda each: each.by.at_ms, default=None)
+    notes = "" if latest is None else latest.by.reason or ""
+    return Check(check_id, "Service Maintenance Mode", notes, "maintenance", "critical", f"status: {State.PULLED_OUT}")
 
 
 def _serf_health(*, is_alive: bool) -> Check:

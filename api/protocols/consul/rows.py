@@ -132,7 +132,7 @@ class Rows:
             for entry in self.member_entries():
                 yield list(map(line_of, shape(entry)))
         for view in services:
-            version = self.version, self._views.line_cache.version(view)
+            version = self.version, self._views.line_cache.version(view), self.encoder.pull_outs.version_for(view)
             records = await self._views.line_cache.visible_records(view, None, with_hidden=True)
             start = 0
             while start < len(records):
@@ -257,7 +257,7 @@ class RowSource:
             LINES_BYTES_MAX,
             lambda key, part: getsizeof(key[2]) + len(key[4]) + len(part.lines) + 2 * ENTRY_OVERHEAD_BYTES,
         )
-        self._remote_rows = Rows(deps, views, self._parts, RemoteEncoder(), None)
+        self._remote_rows = Rows(deps, views, self._parts, RemoteEncoder(deps.layer.consul.pull_outs), None)
 
     def version(self, region: str | None, *, with_health: bool) -> Hashable:
         """A cache version for what the lists depend on besides the revisions of their services and nodes.
@@ -282,7 +282,7 @@ class RowSource:
         nodes = self._deps.layer.consul.nodes
         version = tuple(members.items()), nodes.revision("shared")
         if self._rows is None or self._rows.version != version:
-            encoder = Encoder(self._datacenter, members, nodes)
+            encoder = Encoder(self._datacenter, members, nodes, self._deps.layer.consul.pull_outs)
             self._rows = Rows(self._deps, self._views, self._parts, encoder, version)
         return self._rows
 

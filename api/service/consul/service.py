@@ -9,6 +9,7 @@ from artemis.api.service.consul.declarations import HostDeclarations
 from artemis.api.service.consul.host_nodes import HostNodes
 from artemis.api.service.consul.keys import ConsulKeys
 from artemis.api.service.consul.nodes import NodeReads
+from artemis.api.service.consul.pull_outs import PullOutReads
 from artemis.api.service.consul.sessions import ConsulSessions
 from artemis.api.service.consul.shared import SharedServices
 from artemis.api.service.consul.store import RegistrationStore
@@ -22,6 +23,7 @@ class ConsulServices:
     def __init__(self, node: ReplicatedRegistry, settings: HttpSettings, shared: SharedServices) -> None:
         store = RegistrationStore(node, shared, settings)
         self.nodes = NodeReads(node)
+        self.pull_outs = PullOutReads(node)
         self.host_nodes = hosts = HostNodes(node)
         self.agents = AgentService(node, store, hosts, shared.registration.missed)
         self.declarations = HostDeclarations(node, store, hosts, settings.consul_trusted_proxies)

@@ -526,6 +526,50 @@ def test_undoing_a_pull_out_leaves_maintenance_mode_enabled(api, a):
     assert addresses(api) == [A]
 
 
+def test_clients_see_the_reason_for_which_an_instance_is_out_now(api, a):
+    a.register()
+    instance, machine = {"instance": {"service_id": "web", "instance_id": "web-1"}}, {"machine": {"ip": A}}
+
+    def change(verb, target, reason="a test", **fields):
+        api.post(f"/api/{verb}", {**target, "by": "ann", "reason": reason, **fields}).raise_for_status()
+
+    def assert_reasons(*expected):
+        (row,) = api.get("/v1/health/service/web").json()
+        for checks in row["Checks"], api.get("/v1/health/state/any").json(), a.get("agent/checks").values():
+            assert [check["Notes"] for check in checks if check["Type"] == "maintenance"] == list(expected)
+
+    a.put("service/maintenance/web-1?enable=true&reason=old")
+    assert_reasons("old")
+    change("bring-back", instance, all=True)
+    assert_reasons()
+    change("pull-out", instance, "slow")
+    assert_reasons("slow")
+    a.put("service/maintenance/web-1?enable=true&reason=upgrade")
+    assert_reasons("upgrade")
+
+    # The instance stays hidden throughout, so the revision of its service does not change.
+    change("bring-back", instance)
+    change("pull-out", machine, "patching")
+    assert_reasons("upgrade")
+    change("bring-back", instance, all=True)
+    assert_reasons("patching")
+
+
+@pytest.mark.parametrize("field", ["Check", "Checks"])
+def test_a_check_may_name_its_own_service_and_no_other(api, a, field):
+    def register(service_id):
+        check = WEB["Check"] | {"ServiceID": service_id}
+        return a.register(**{"Check": None, field: check if field == "Check" else [check]})
+
+    refusal = register("db")
+    assert (refusal.status_code, addresses(api)) == (400, [])
+    assert "ServiceID: must be 'web-1'" in refusal.text
+    for service_id in "web-1", "WEB-1":
+        response = register(service_id)
+        assert (response.status_code, response.headers.get("warning")) == (200, None)
+        assert [check["ServiceID"] for check in a.get("agent/checks").values()] == ["web-1"]
+
+
 def test_node_maintenance_covers_the_services_of_one_host_in_every_view(api, a, b):
     a.register(Address=C)
     b.register()

@@ -161,7 +161,7 @@ def test_agent_self_describes_a_host_while_it_has_a_registration(api, address, h
     assert identity(host) == MEMBER
 
 
-def test_agent_self_has_the_statistics_of_a_client_or_of_a_server(api):
+def test_agent_self_has_the_statistics_of_a_client_or_of_a_server(api, cluster):
     host = Host(api, A)
     host.register(Checks=[{"TCP": f"{A}:80", "Interval": "1s"}])
     assert host.get("agent/self")["Stats"] == {
@@ -171,6 +171,10 @@ def test_agent_self_has_the_statistics_of_a_client_or_of_a_server(api):
     stats = Host(api, B).get("agent/self")["Stats"]
     assert set(stats["agent"].values()) == {"0"}
     assert stats["consul"].items() >= {"server": "true", "leader": "true", "leader_addr": "10.0.9.1:8080"}.items()
+    status = cluster["n1"].status()
+    assert (stats["raft"]["state"], stats["raft"]["term"]) == ("Leader", str(status.term))
+    for name in "applied_index", "commit_index", "last_log_index":  # diplomat prints the first two
+        assert stats["raft"][name] == str(getattr(status, name))
 
 
 def test_agent_self_has_a_member_before_the_members_have_announced_themselves(api, cluster, monkeypatch):
