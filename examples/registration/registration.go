@@ -2,10 +2,13 @@ package main
 
 import (
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"io"
 	"log"
 	"net"
 	"net/http"
+	"os"
 	"os/signal"
 	"strings"
 	"syscall"
@@ -18,14 +21,30 @@ const names = `"region_id":"lab","service_id":"orders","instance_id":"orders-1"`
 const instance = `{"instances":[{` + names + `,"url":"http://` + address + `/","lease_ttl_ms":20000}]}`
 const key = `{"instance_keys":[{` + names + `}]}`
 
-var nodes = []string{"http://127.0.0.1:8081", "http://127.0.0.1:8082", "http://127.0.0.1:8083"}
+var nodes = []string{"https://10.0.0.1:8443", "https://10.0.0.2:8443", "https://10.0.0.3:8443"}
 var client = http.Client{Timeout: 3 * time.Second}
+
+// trust makes the client accept only the nodes of the CA in this file.
+func trust(path string) {
+	pem, err := os.ReadFile(path)
+	if err != nil {
+		log.Fatal(err)
+	}
+	authorities := x509.NewCertPool()
+	if !authorities.AppendCertsFromPEM(pem) {
+		log.Fatalf("%s has no certificate", path)
+	}
+	client.Transport = &http.Transport{TLSClientConfig: &tls.Config{RootCAs: authorities}}
+}
 
 // send returns the HTTP status, or 0 if the node does not respond.
 func send(operation, body string) int {
 	request, _ := http.NewRequest("POST", nodes[0]+"/api/registry/"+operation, strings.NewReader(body))
 	request.Header.Set("Content-Type", "application/json")
 	request.Header.Set("X-Artemis-Http-Errors", "true") // otherwise a failure is HTTP 200
+	if token := os.Getenv("ARTEMIS_TOKEN"); token != "" {
+		request.Header.Set("Authorization", "Bearer "+token)
+	}
 	response, err := client.Do(request)
 	if err != nil {
 		log.Print(err)
@@ -68,6 +87,9 @@ func unregister() {
 }
 
 func main() {
+	if path := os.Getenv("ARTEMIS_CACERT"); path != "" {
+		trust(path)
+	}
 	stop, _ := signal.NotifyContext(context.Background(), syscall.SIGTERM, syscall.SIGINT)
 	listener, err := net.Listen("tcp", address)
 	if err != nil {

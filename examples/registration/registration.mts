@@ -1,10 +1,13 @@
 import { setTimeout as sleep } from "node:timers/promises";
 
-const nodes = ["http://127.0.0.1:8081", "http://127.0.0.1:8082", "http://127.0.0.1:8083"];
+const nodes = ["https://10.0.0.1:8443", "https://10.0.0.2:8443", "https://10.0.0.3:8443"];
 const names = { region_id: "lab", service_id: "orders", instance_id: "orders-1" };
 const instance = { ...names, url: "http://10.0.0.7:8080/", lease_ttl_ms: 20_000 };
-// Without the second header, a failure is HTTP 200.
-const headers = { "content-type": "application/json", "x-artemis-http-errors": "true" };
+const headers: Record<string, string> = {
+  "content-type": "application/json",
+  "x-artemis-http-errors": "true", // otherwise a failure is HTTP 200
+};
+if (process.env.ARTEMIS_TOKEN) headers.authorization = `Bearer ${process.env.ARTEMIS_TOKEN}`;
 const stop = new AbortController();
 process.once("SIGTERM", () => stop.abort());
 

@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import threading
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 import orjson
 
 from jepsen_lite.cluster import HOST, free_ports
+from jepsen_lite.waiting import until
 
 REQUESTS = 6
 """Requests per sample: enough for round-robin to reach both of two servers."""
+LAST_INSTANCE_S = 20
+"""Enough for a caller on a busy machine, but less than the 30 s for which HAProxy by default ignores NXDOMAIN."""
 Look = Callable[[], set[int]]
 """A function that returns the ports of the instances that the program under test currently uses."""
 
@@ -62,6 +67,23 @@ def through(port: int) -> Look:
         return {fetch(f"http://{HOST}:{port}/", host="orders.example") for _ in range(REQUESTS)}
 
     return look
+
+
+def until_none_reaches(callers: Mapping[str, Callable[[], object]]) -> None:
+    """Wait until the requests of all callers fail. The last instance has left the registry, but still responds."""
+
+    def reaches(call: Callable[[], object]) -> bool:
+        try:
+            call()
+        except Exception:  # noqa: BLE001 - each library has its own errors
+            return False
+        return True
+
+    def remaining() -> list[str]:
+        with ThreadPoolExecutor(len(callers)) as pool:  # a proxy without a server may let a request wait
+            return list(itertools.compress(callers, pool.map(reaches, callers.values())))
+
+    until(remaining, "the callers that still reach the last instance", LAST_INSTANCE_S, equals=[])
 
 
 METADATA = {

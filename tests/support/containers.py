@@ -6,6 +6,7 @@ They share this machine's files and user. Their bridge is in one more namespace,
 import itertools
 import os
 import signal
+import ssl
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -77,6 +78,11 @@ class Network:
         ip(f"-n {self._machine} link add eth0 address 02:00:00:00:00:07 type bridge")
         self._configure(self._machine, 7)
         self._http = stack.enter_context(httpx.Client(timeout=30, headers={"accept": "application/json"}))
+
+    def trust(self, ca_file):
+        """Let ``request`` accept the certificates of this CA."""
+        verify = ssl.create_default_context(cafile=ca_file)
+        self._http = self._stack.enter_context(httpx.Client(timeout=30, headers=self._http.headers, verify=verify))
 
     def _new_namespace(self):
         name = f"artemis-{os.getpid()}-container-{next(_numbers)}"

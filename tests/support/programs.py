@@ -12,10 +12,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from jepsen_lite.cluster import HOST, Cluster
+from jepsen_lite.cluster import HOST
 from jepsen_lite.process import NodeProcess
 from jepsen_lite.reaper import Reaper
 from tests.support.environment import require
+from tests.support.standard_cluster import StandardCluster
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "integrations.md"
 CONSUL_PAGE = PAGE.with_name("consul.md")
@@ -52,20 +53,17 @@ def running(directory: Path, name: str, *arguments: str) -> Iterator[NodeProcess
 class Place:
     """Where a program runs, and the registry that it reads."""
 
-    cluster: Cluster
+    cluster: StandardCluster | None
+    """None for a program that uses only DNS."""
     dns_port: int
     directory: Path
     port: int
     """The port on which the program listens."""
 
     def snippets(self, section: str, page: Path = PAGE) -> list[str]:
-        """Return the configuration files in a section of ``page``, with this registry's ports substituted."""
-        found = []
-        for text in snippets(section, page):
-            for number, address in enumerate(self.cluster.addresses.values(), 1):
-                text = re.sub(rf"\b808{number}\b", str(address.http_port), text)
-            found.append(text.replace("8600", str(self.dns_port)))
-        return found
+        """Return the configuration files in a section of ``page``, with this registry's addresses, CA and token."""
+        found = [text.replace("8600", str(self.dns_port)) for text in snippets(section, page)]
+        return found if self.cluster is None else list(map(self.cluster.adapt, found))
 
     def file(self, name: str, text: str) -> str:
         """Write a configuration file."""

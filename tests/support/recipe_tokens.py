@@ -8,16 +8,20 @@ from tests.support.command_line import ARTEMIS
 from tests.support.paths import ROOT
 
 
-def recipe(page, name):
-    """The command on a page of the manual that creates the token ``name``."""
-    text = (ROOT / "docs" / page).read_text("utf-8")
-    (command,) = re.findall(rf"^ +(artemis token create {re.escape(name)} .*)$", text, re.M)
+def command_line(page, start):
+    """The only indented command on a page of the manual that begins with ``start``."""
+    (command,) = re.findall(rf"^ +({re.escape(start)}.*)$", (ROOT / "docs" / page).read_text("utf-8"), re.M)
     return command
 
 
-def create(url, admin_token, command):
-    """Run a command that creates a token, and return the secret."""
-    variables = {"PATH": f"{ARTEMIS.parent}:{os.environ['PATH']}", "ARTEMIS_SERVERS": url, "ARTEMIS_TOKEN": admin_token}
+def recipe(page, name):
+    """The command on a page of the manual that creates the token ``name``."""
+    return command_line(page, f"artemis token create {name} ")
+
+
+def create(variables, command):
+    """Run a command that creates a token, in an operator's environment, and return the secret."""
+    variables = variables | {"PATH": f"{ARTEMIS.parent}:{os.environ['PATH']}"}
     done = subprocess.run(["sh", "-ec", command], env=variables, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
     return done.stdout.strip()

@@ -11,7 +11,7 @@ import hashlib
 import os
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import httpx
@@ -100,9 +100,12 @@ def _run(command: list[str]) -> None:
 class Program(NodeProcess):
     """A Spring Boot program on a loopback port. It can be paused, terminated and started again."""
 
-    def __init__(self, profile: str, port: int, directory: Path, properties: Mapping[str, object]) -> None:
+    def __init__(
+        self, profile: str, port: int, directory: Path, properties: Mapping[str, object], options: Sequence[str] = ()
+    ) -> None:
+        """``options`` are for the JVM."""
         settings = {**LOOPBACK, "server.port": port, **properties}
-        java = ["java", "-Xmx256m", *QUICK, f"-Djava.io.tmpdir={directory}", "-cp", class_path(profile)]
+        java = ["java", "-Xmx256m", *QUICK, *options, f"-Djava.io.tmpdir={directory}", "-cp", class_path(profile)]
         command = [*java, MAIN_CLASSES[profile], *(f"--{name}={value}" for name, value in settings.items())]
         super().__init__(f"{profile}-{port}", command, directory / f"{profile}-{port}.log", {})
         self.port = port
@@ -119,9 +122,11 @@ class Program(NodeProcess):
 
 
 @contextlib.contextmanager
-def running(profile: str, port: int, directory: Path, properties: Mapping[str, object]) -> Iterator[Program]:
+def running(
+    profile: str, port: int, directory: Path, properties: Mapping[str, object], options: Sequence[str] = ()
+) -> Iterator[Program]:
     """Start a program, and kill it at the end. Does not wait, so that several can start at once."""
-    program, reaper = Program(profile, port, directory, properties), Reaper()
+    program, reaper = Program(profile, port, directory, properties, options), Reaper()
     program.start(reaper)
     try:
         yield program

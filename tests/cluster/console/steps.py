@@ -23,19 +23,21 @@ def post(url: str, path: str, body: Mapping[str, object], token: str = "") -> di
     return answer
 
 
-def register(url: str, service: str, **machines: str) -> None:
+def register(url: str, service: str, token: str = "", /, **machines: str) -> None:
     """Instances by id, with the address of each. Those called ``down`` are down."""
     common = {"region_id": "eu", "service_id": service, "lease_ttl_ms": 600_000}
     instances = [
         {**common, "instance_id": name, "ip": ip, "url": f"http://{ip}/", "status": "down" if name == "down" else "up"}
         for name, ip in machines.items()
     ]
-    post(url, "registry/register", {"instances": instances})
+    post(url, "registry/register", {"instances": instances}, token)
 
 
-def look_up(url: str, service: str) -> list[str]:
+def look_up(url: str, service: str, token: str = "") -> list[str]:
     """What an application finds."""
-    found = httpx.get(f"{url}/api/discovery/service?service_id={service}", trust_env=False, timeout=READY_S).json()
+    headers = {"authorization": f"Bearer {token}"} if token else {}
+    target = f"{url}/api/discovery/service?service_id={service}"
+    found = httpx.get(target, headers=headers, trust_env=False, timeout=READY_S).json()
     return [instance["instance_id"] for instance in found["service"]["instances"]]
 
 

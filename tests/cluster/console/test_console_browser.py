@@ -15,10 +15,12 @@ from playwright.sync_api import Browser, Page, expect
 from artemis.api.console.pages import PAGES
 from jepsen_lite.cluster import HOST, READY_S, Cluster, free_ports
 from jepsen_lite.waiting import eventually
+from tests.cluster.calls import checked
 from tests.cluster.console.steps import look_up, post, register, sign
 from tests.support import programs
 from tests.support.environment import require
 from tests.support.paths import ROOT
+from tests.support.standard_cluster import StandardCluster
 from tools.browser import Theme, new_page
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -394,14 +396,21 @@ def test_without_a_quorum_everything_is_readable_and_nothing_changes(
 
 
 @pytest.fixture
-def proxied(cluster: Cluster, tmp_path: Path) -> Iterator[str]:
-    """The URL of node n1 below a path prefix of nginx, which is configured as the manual says."""
+def standard(tmp_path: Path) -> Iterator[StandardCluster]:
+    with checked(StandardCluster(tmp_path / "standard", size=1)) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def proxied(standard: StandardCluster, tmp_path: Path) -> Iterator[str]:
+    """The URL of the node below a path prefix of nginx, which is configured as the manual says.
+
+    nginx itself has no TLS here, because the browser treats loopback as secure.
+    """
     require("nginx")
     (port,) = free_ports(1)
-    manual = (ROOT / "docs" / "console.md").read_text("utf-8")
-    (location,) = re.findall(r"^```nginx\n(.*?)^```$", manual, re.MULTILINE | re.DOTALL)
-    location = location.replace("http://10.0.0.1:8080", cluster.addresses["n1"].url.rstrip("/"))
-    command = programs.nginx_command(tmp_path, f"server {{ listen {HOST}:{port}; {location} }}")
+    (location,) = programs.snippets("Behind a reverse proxy", ROOT / "docs" / "console.md")
+    command = programs.nginx_command(tmp_path, f"server {{ listen {HOST}:{port}; {standard.adapt(location)} }}")
     with programs.running(tmp_path, *command):
         url = f"http://{HOST}:{port}/registry"
         eventually(lambda: httpx.get(f"{url}/livez", trust_env=False, timeout=READY_S), "nginx listens")
@@ -409,33 +418,34 @@ def proxied(cluster: Cluster, tmp_path: Path) -> Iterator[str]:
 
 
 def test_the_console_works_below_the_path_prefix_of_nginx(
-    proxied: str, refused: Page, cluster: Cluster, service: str
+    proxied: str, refused: Page, standard: StandardCluster, service: str
 ) -> None:
     page, requested = refused, list[str]()
     page.on("request", lambda request: requested.append(request.url))
     page.goto(f"{proxied}/")
     expect(page).to_have_url(f"{proxied}/ui/")
-    register(proxied, service, a="10.10.0.1", b="10.10.0.2")
+    page.get_by_label("Token").fill(standard.admin_token)
+    page.keyboard.press("Enter")
+    expect(page.locator("h1")).to_have_text("All members and services are healthy.")
+    register(proxied, service, standard.admin_token, a="10.10.0.1", b="10.10.0.2")
     page.get_by_role("link", name=service).first.click()  # appears only if live updates pass the proxy
     page.get_by_role("row", name="10.10.0.1").get_by_role("link", name="Pull out").click()
     sign(page, "its disk fails")
     expect(page.locator(".done")).to_have_text("Pulled out.")
-    assert look_up(proxied, service) == ["b"]
+    assert look_up(proxied, service, standard.admin_token) == ["b"]
 
     page.get_by_role("link", name="Instances", exact=True).click()
     page.get_by_role("searchbox").press_sequentially("10.10.0.2:")
     expect(page).to_have_url(re.compile(r"/registry/ui/find\?.*text=10\.10\.0\.2%3A"))
 
     page.get_by_role("link", name="Tokens").click()
-    page.get_by_label("Token").fill((cluster.data_dir("n1") / "admin-token").read_text().strip())
-    page.keyboard.press("Enter")
     expect(page.locator("h1")).to_have_text("Tokens")
     assert [cookie["path"] for cookie in page.context.cookies()] == ["/registry/ui"]
-    page.get_by_role("button", name="Log out").click()
-    expect(page).to_have_url(f"{proxied}/ui/")
-    assert page.context.cookies() == []
 
     page.goto(f"{proxied}/ui/no/such/page")
     page.get_by_role("link", name="Services").click()
     expect(page.locator("h1")).to_have_text("Services")
+    page.get_by_role("button", name="Log out").click()
+    expect(page).to_have_url(f"{proxied}/ui/")
+    assert page.context.cookies() == []
     assert [url for url in requested if not url.startswith(f"{proxied}/")] == []

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import subprocess
 
 import consul
@@ -10,10 +11,14 @@ import httpx
 import pytest
 
 from jepsen_lite.cluster import HOST, free_ports
+from jepsen_lite.registry import REGION
 from jepsen_lite.waiting import until
+from tests.cluster.calls import checked
 from tests.differential.consul import servers
 from tests.support import programs, recipe_tokens, spring
+from tests.support.command_line import ARTEMIS
 from tests.support.environment import require
+from tests.support.standard_cluster import StandardCluster, java_options
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -29,19 +34,22 @@ def node(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def enforcing(tmp_path_factory):
-    """A client with the admin token of a node that requires tokens."""
-    with servers.artemis(tmp_path_factory.mktemp("enforcing"), enforce=True) as server, client_of(server) as client:
+def standard(tmp_path_factory):
+    flags = ["--consul", f"--check-networks={HOST}", "--request-timeout-ms=20000"]
+    with checked(StandardCluster(tmp_path_factory.mktemp("standard"), size=1, arguments=flags)) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def enforcing(standard):
+    """A client with an admin token, for the node that requires TLS and tokens."""
+    with standard.http() as client:
         yield client
 
 
 def client_of(server):
-    headers = {"connection": "close", "x-consul-token": server.token or ""}
+    headers = {"connection": "close"}
     return httpx.Client(base_url=f"http://{HOST}:{server.port}", timeout=30, trust_env=False, headers=headers)
-
-
-def create_token(node, command):
-    return recipe_tokens.create(str(node.base_url), node.headers["x-consul-token"], command)
 
 
 def in_traffic(node, service):
@@ -50,9 +58,22 @@ def in_traffic(node, service):
     return sorted(server["url"] for each in services.values() for server in each["loadBalancer"]["servers"])
 
 
-def test_the_command_line(node, tmp_path):
+def test_the_first_commands_of_the_manual(standard, tmp_path):
     require("consul")
-    environment = {"PATH": os.environ["PATH"], "CONSUL_HTTP_ADDR": str(node.base_url), "CHECKPOINT_DISABLE": "1"}
+    script = programs.CONSUL_PAGE.read_text("utf-8").partition("```sh\n")[2].partition("```")[0]
+    (tmp_path / "report.sh").write_text("#!/bin/sh\necho reported\n")
+    (tmp_path / "report.sh").chmod(0o755)
+    variables = standard.variables | {"PATH": f"{ARTEMIS.parent}:{os.environ['PATH']}", "CHECKPOINT_DISABLE": "1"}
+    command = ["sh", "-ec", standard.adapt(script)]
+    done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+    assert re.search(r"\n50\s*reported\n$", done.stdout), done.stdout
+
+
+def test_the_command_line(standard, enforcing, tmp_path):
+    require("consul")
+    node, variables = enforcing, standard.consul_variables(standard.admin_token)
+    environment = {"PATH": os.environ["PATH"], **variables}
 
     def command(*arguments):
         done = subprocess.run(["consul", *arguments], env=environment, capture_output=True, text=True, timeout=60)
@@ -60,12 +81,12 @@ def test_the_command_line(node, tmp_path):
         return done.stdout
 
     assert command("members").splitlines()[1].split()[:4] == ["n1", node.base_url.netloc.decode(), "alive", "server"]
-    assert {"agent:", "consul:", "\tleader = true"} <= set(command("info").splitlines())
+    assert {"agent:", "consul:", "\tleader = true", "raft:", "\tstate = Leader"} <= set(command("info").splitlines())
     command("services", "register", "-name=cli", "-port=81", "-tag=blue", "-meta=team=shop")
     file = tmp_path / "service.json"
     file.write_text(json.dumps({"service": {"name": "cli", "id": "filed", "port": 82, "check": {"ttl": "1h"}}}))
     command("services", "register", str(file))
-    assert command("catalog", "datacenters").split() == ["dc1"]
+    assert command("catalog", "datacenters").split() == [REGION]
     assert ["cli", "blue"] in [line.split() for line in command("catalog", "services", "-tags").splitlines()]
     assert "cli" in command("catalog", "services", "-node=n1").split()
     assert "n1" in command("catalog", "nodes", "-service=cli", "-detailed", "-filter=ServicePort == 81")
@@ -83,8 +104,8 @@ def test_the_command_line(node, tmp_path):
     assert [each["CheckID"] for each in json.loads(command("watch", "-type=checks", "-service=cli"))] == [
         "service:filed"
     ]
-    watch = ("watch", f"-http-addr={node.base_url}", "-type=service", "-service=cli", "-passingonly=true", "cat")
-    with programs.running(tmp_path, "consul", *watch) as watcher:
+    watch = ("consul", "watch", "-type=service", "-service=cli", "-passingonly=true", "cat")
+    with programs.running(tmp_path, "env", *map("=".join, variables.items()), *watch) as watcher:
 
         def last_seen():
             lines = [line for line in watcher.log_path.read_text().splitlines(keepends=True) if line.endswith("]\n")]
@@ -124,14 +145,14 @@ def test_py_consul(node):
         assert client.kv.get("missing")[1] is None
 
 
-def test_py_consul_with_a_token(enforcing):
+def test_py_consul_with_a_token(standard, enforcing):
     """It sends no token to the routes that need none in Consul, and has an exception for each of 401 and 403."""
-    token = create_token(enforcing, "artemis token create py --read-keys config/")
-    address = {"host": HOST, "port": enforcing.base_url.port}
+    token = standard.token("artemis token create py --read-keys config/")
+    address = {"host": HOST, "port": enforcing.base_url.port, "scheme": "https", "verify": str(standard.ca_file)}
     with consul.Consul(token=token, **address) as client, consul.Consul(token="unknown", **address) as stranger:
         for each in client, stranger:
             assert [each.status.leader()] == each.status.peers() == [enforcing.base_url.netloc.decode()]
-            assert each.catalog.datacenters() == ["dc1"]
+            assert each.catalog.datacenters() == [REGION]
         assert client.kv.get("config/missing")[1] is None
         for each, cause in (client, "Permission denied"), (stranger, "ACL not found"):
             with pytest.raises(consul.ACLPermissionDenied, match=cause):
@@ -174,12 +195,13 @@ def test_prometheus_follows_instances_of_any_protocol(node, tmp_path):
 
 
 @pytest.mark.repetition
-def test_two_spring_replicas_are_checked_and_survive_a_pause_and_a_rolling_redeploy(enforcing, tmp_path):
+def test_two_spring_replicas_are_checked_and_survive_a_pause_and_a_rolling_redeploy(standard, enforcing, tmp_path):
     """One replica has Spring's default, an HTTP check every 10 s. The other reports to a TTL check instead."""
     node = enforcing
     defaults = {
-        "spring.cloud.consul.discovery.acl-token": create_token(node, recipe_tokens.recipe("consul.md", "shop")),
+        "spring.cloud.consul.discovery.acl-token": standard.token(recipe_tokens.recipe("consul.md", "shop")),
         "spring.application.name": "shop",
+        "spring.cloud.consul.scheme": "https",
         "spring.cloud.consul.host": HOST,
         "spring.cloud.consul.port": node.base_url.port,
         "spring.cloud.consul.discovery.hostname": HOST,  # the application listens only there
@@ -197,7 +219,9 @@ def test_two_spring_replicas_are_checked_and_survive_a_pause_and_a_rolling_redep
     with contextlib.ExitStack() as stack:
 
         def start(port):
-            return stack.enter_context(spring.running("consul-client", port, tmp_path, properties[port]))
+            return stack.enter_context(
+                spring.running("consul-client", port, tmp_path, properties[port], java_options(standard.ca_file))
+            )
 
         replicas = probed, reporting = [start(port) for port in properties]
         for replica in replicas:

@@ -23,6 +23,7 @@ from tests.support import recipe_tokens, spring
 from tests.support.command_line import ARTEMIS
 from tests.support.environment import require
 from tests.support.paths import ROOT
+from tests.support.standard_cluster import StandardCluster, java_options
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -45,15 +46,17 @@ def server(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def enforcing(tmp_path_factory):
-    """A client with the admin token of a node that requires tokens."""
-    with servers.artemis(tmp_path_factory.mktemp("enforcing"), enforce=True) as node, client_of(node.port) as client:
-        client.headers["x-consul-token"] = node.token
+def standard(tmp_path_factory):
+    flags = ["--consul", f"--check-networks={HOST}", "--request-timeout-ms=20000"]
+    with checked(StandardCluster(tmp_path_factory.mktemp("standard"), size=1, arguments=flags)) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def enforcing(standard):
+    """A client with an admin token, for the node that requires TLS and tokens."""
+    with standard.http("/v1") as client:
         yield client
-
-
-def create_token(server, command):
-    return recipe_tokens.create(f"http://{server.base_url.netloc.decode()}", server.headers["x-consul-token"], command)
 
 
 @pytest.fixture(scope="module")
@@ -98,11 +101,12 @@ def start(tmp_path):
     """A function that starts a ``Program``. Those that still run at the end of the test are killed."""
     with contextlib.ExitStack() as stack:
 
-        def start(server, *command):
+        def start(server, *command, variables=None):
+            variables = environment(server) | (variables or {})
             log = tmp_path / f"{len(list(tmp_path.glob('*.out')))}.out"
             with log.open("wb") as output:
                 streams = {"stdin": subprocess.PIPE, "stdout": output, "stderr": output}
-                process = stack.enter_context(subprocess.Popen(command, env=environment(server), **streams))
+                process = stack.enter_context(subprocess.Popen(command, env=variables, **streams))
             stack.callback(process.kill)
             return Program(process, log)
 
@@ -295,18 +299,17 @@ TEMPLATE = (
 
 
 @pytest.mark.parametrize("flags", [[], ["-dedup"]], ids=["plain", "dedup"])
-def test_consul_template(enforcing, start, go_programs, tmp_path, flags):
+def test_consul_template(standard, enforcing, start, go_programs, tmp_path, flags):
     """With ``-dedup``, one of the two processes holds a lock and passes the data on through the locked key."""
     server, command = enforcing, recipe_tokens.recipe("consul.md", "templates").replace("config/", "tpl/")
-    token = create_token(server, f"{command} --force {'--write-keys consul-template/dedup/' if flags else ''}")
+    token = standard.token(f"{command} --force {'--write-keys consul-template/dedup/' if flags else ''}")
+    variables = standard.consul_variables(token)
     server.delete("kv/tpl/?recurse")
     server.put("agent/service/register", json={"Name": "web", "Port": 80}).raise_for_status()
     template, outputs = tmp_path / "template", [tmp_path / "first", tmp_path / "second"]
     template.write_text(TEMPLATE)
     for output in outputs:
-        start(
-            server, go_programs / "consul-template", *flags, f"-consul-token={token}", f"-template={template}:{output}"
-        )
+        start(server, go_programs / "consul-template", *flags, f"-template={template}:{output}", variables=variables)
 
     def await_text(text):
         until(lambda: [each.exists() and each.read_text() for each in outputs], equals=[f"80 {text}"] * 2)
@@ -319,14 +322,16 @@ def test_consul_template(enforcing, start, go_programs, tmp_path, flags):
     server.delete("kv/tpl/limit")
     server.delete("kv/tpl/hosts/?recurse")
     await_text("shop 10 true;")
+    server.put("agent/service/deregister/web").raise_for_status()  # the last instance
+    until(lambda: [each.read_text() for each in outputs], equals=["shop 10 true;"] * 2)
     if flags:
         (shared,) = server.get("kv/consul-template/dedup/?recurse").json()
         assert shared["Session"] in session_ids(server)
     else:
         # A key that the token may not read is an error, and is not replaced by its default.
         template.write_text('{{ keyOrDefault "secret/limit" "10" }}')
-        once = "-once", "-consul-retry=false", f"-consul-token={token}", f"-template={template}:{tmp_path / 'third'}"
-        denied = start(server, go_programs / "consul-template", *once)
+        once = "-once", "-consul-retry=false", f"-template={template}:{tmp_path / 'third'}"
+        denied = start(server, go_programs / "consul-template", *once, variables=variables)
         assert (denied.process.wait(SETTLE_S) != 0, (tmp_path / "third").exists()) == (True, False)
         assert "Permission denied" in "".join(denied.lines())
 
@@ -355,18 +360,21 @@ def test_traefik_takes_its_routes_from_keys(server, start):
 
 
 @pytest.mark.repetition(of="cluster/consul/test_consul_key_clients.py::test_consul_template")
-def test_spring_cloud_consul_config_refreshes(enforcing, tmp_path):
+def test_spring_cloud_consul_config_refreshes(standard, enforcing, tmp_path):
     """Spring watches four prefixes in turn, each for 55 s. A change shows sooner only if missing prefixes wake too."""
     server = enforcing
     put(server, "config/application/greeting", "shared")
-    token = create_token(server, recipe_tokens.recipe("consul.md", "shop"))
+    token = standard.token(recipe_tokens.recipe("consul.md", "shop"))
     properties = {
         "spring.application.name": "shop",
         "spring.profiles.active": "live",
+        "spring.cloud.consul.scheme": "https",
         "spring.cloud.consul.config.acl-token": token,
         "spring.config.import": f"consul:{server.base_url.netloc.decode()}",
     }
-    with spring.running("consul-config", *free_ports(1), tmp_path, properties) as application:
+    with spring.running(
+        "consul-config", *free_ports(1), tmp_path, properties, java_options(standard.ca_file)
+    ) as application:
         application.wait_until_serving()
 
         def await_greeting(text):

@@ -8,22 +8,21 @@ import socket
 import subprocess
 from pathlib import Path
 
-import httpx
 import pytest
 
-from artemis.client import ArtemisClient
-from jepsen_lite.cluster import HOST, Cluster
+from jepsen_lite.cluster import HOST, free_ports
 from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.support import programs
 from tests.support.command_line import ARTEMIS
 from tests.support.processes import signal_group_unless_gone
+from tests.support.standard_cluster import StandardCluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.needs("tofu")]
 
 CONFIGURATION, COMMANDS = programs.snippets("OpenTofu", programs.CONSUL_PAGE)
-# Later commands run in other shells, and must use the recipe's token too.
-RECIPE = COMMANDS.replace("\ntofu init", '\necho "export CONSUL_HTTP_TOKEN=$CONSUL_HTTP_TOKEN" >token\ntofu init')
+# Later commands run in other shells, and must use the recipe's variables too.
+RECIPE = COMMANDS.replace("\ntofu init", "\nexport -p | grep ' CONSUL_' >token\ntofu init")
 SERVICE, KEY, STATE = "billing-db", "config/billing/pool-size", "tofu/billing"
 DATABASE_HOST = "127.0.0.20"
 SETTLE_S = 120
@@ -33,13 +32,11 @@ class Project:
     """A directory with the recipe's ``main.tf``, and a shell environment that knows only the test's node."""
 
     def __init__(self, directory, cluster):
-        address = f"{HOST}:{cluster.addresses['n1'].http_port}"
+        self.cluster = cluster
         prefix = Path(shutil.which("tofu")).resolve().parents[1]
-        self.admin_token = (cluster.data_dir("n1") / "admin-token").read_text().strip()
-        self.url = f"http://{address}"
         self.directory = directory
         self.main = directory / "main.tf"
-        self.main.write_text(CONFIGURATION.replace("127.0.0.1:8081", address).replace("10.0.0.20", DATABASE_HOST))
+        self.main.write_text(CONFIGURATION.replace("10.0.0.20", DATABASE_HOST))
         # Without a block "direct", OpenTofu asks no registry for providers.
         settings = directory / "tofurc"
         settings.write_text(f'provider_installation {{\n  filesystem_mirror {{ path = "{prefix}/plugins" }}\n}}\n')
@@ -47,9 +44,8 @@ class Project:
             "PATH": f"{ARTEMIS.parent}{os.pathsep}{os.environ['PATH']}",
             "HOME": str(directory),
             "CONDA_PREFIX": str(prefix),
-            "ARTEMIS_SERVERS": address,
-            "ARTEMIS_TOKEN": self.admin_token,
-            "CONSUL_HTTP_ADDR": address,  # replaces the default port 8500, should the recipe lose an address
+            **cluster.variables,
+            "CONSUL_HTTP_ADDR": f"{HOST}:{free_ports(1)[0]}",  # not port 8500, should the recipe lose its address
             "CHECKPOINT_DISABLE": "1",
             "TF_CLI_CONFIG_FILE": str(settings),
             "TF_CLI_ARGS": "-no-color",
@@ -61,7 +57,7 @@ class Project:
         with (
             log.open("w") as output,
             subprocess.Popen(
-                ["bash", "-ec", script],
+                ["bash", "-ec", self.cluster.adapt(script)],
                 cwd=self.directory,
                 env=self._environment,
                 stdin=subprocess.PIPE,
@@ -88,21 +84,20 @@ class Project:
 
 @pytest.fixture
 def project(tmp_path):
-    flags = ["--consul", "--access=enforce", "--check-networks=127.0.0.0/8"]
-    with checked(Cluster(tmp_path / "cluster", size=1, arguments=flags)) as cluster:
+    flags = ["--consul", "--check-networks=127.0.0.0/8"]
+    with checked(StandardCluster(tmp_path / "cluster", size=1, arguments=flags)) as cluster:
         yield Project(tmp_path, cluster)
 
 
 @pytest.fixture
 def client(project):
-    with ArtemisClient([project.url], token=project.admin_token) as client:
+    with project.cluster.client() as client:
         yield client
 
 
 @pytest.fixture
 def consul(project):
-    headers = {"x-consul-token": project.admin_token}
-    with httpx.Client(base_url=f"{project.url}/v1", headers=headers, timeout=30, trust_env=False) as http:
+    with project.cluster.http("/v1") as http:
         yield http
 
 

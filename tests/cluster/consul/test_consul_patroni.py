@@ -20,6 +20,8 @@ from jepsen_lite.namespaces import NETWORK, NamespaceCluster, obstacle
 from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
 from tests.support import postgres, programs, recipe_tokens
+from tests.support.estate import blocks
+from tests.support.standard_cluster import StandardCluster, with_ca_file
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -31,25 +33,28 @@ WRITER = Path(postgres.__file__).with_name("patroni_writer.py")
 AS_A_MACHINE = ("unshare", "--user", "--map-user=1", "--map-group=1", "--ipc", "--pid", "--kill-child", "--mount-proc")
 """Killing this command kills all that it has started. PostgreSQL refuses to run with the user id 0."""
 
-HAPROXY = programs.snippets("Patroni", programs.CONSUL_PAGE)[0].partition("    server n1")[0]
-"""The configuration in the manual, without its servers."""
+(HAPROXY,) = blocks("migration.md", "A proxy on each host", "haproxy")
+
+
+class StandardNamespaceCluster(StandardCluster, NamespaceCluster):
+    pass
 
 
 class Database:
     """A host with Patroni and PostgreSQL."""
 
     def __init__(self, cluster, name, stack):
-        self.name, self._token = name, cluster.token
+        self.name, self._token = name, cluster.token(recipe_tokens.recipe("consul.md", "patroni"))
         namespace, self.address = cluster.add_host(name)
         # Before it promotes, Patroni asks the other server whether it is still the primary. That would hide a lock that
         # was given away too early, so the servers cannot reach each other's REST API.
         subprocess.run(["ip", "-n", namespace, "rule", "add", "dport", "8008", "prohibit"], check=True, timeout=60)
         directory = cluster.directory / name
         directory.mkdir()
-        members = [
-            f"    server {node} {cluster.ip_of(node)}:{at.http_port} check\n" for node, at in cluster.addresses.items()
-        ]
-        (directory / "haproxy.cfg").write_text(HAPROXY + "".join(members))
+        config = with_ca_file(HAPROXY, cluster.ca_file)
+        for number, (node, at) in enumerate(cluster.addresses.items(), 1):
+            config = config.replace(f" 10.0.0.{number}:8443", f" {cluster.ip_of(node)}:{at.http_port}")
+        (directory / "haproxy.cfg").write_text(config)
         (directory / "patroni.yml").write_text(json.dumps(self._settings(directory)))
 
         def start(log, *command):
@@ -122,7 +127,9 @@ class Application:
 
 def read_key(cluster, name):
     url = f"{cluster.addresses[cluster.leader()].url}/v1/kv/service/db/{name}"
-    return httpx.get(url, headers={"x-consul-token": cluster.token}, timeout=30, trust_env=False).text
+    return httpx.get(
+        url, headers={"x-consul-token": cluster.admin_token}, verify=cluster.tls, timeout=30, trust_env=False
+    ).text
 
 
 @pytest.fixture
@@ -131,14 +138,11 @@ def cluster(tmp_path):
         pytest.skip(f"no network namespaces: {reason}")
     if not all(map(postgres.find_program, ("patroni", "postgres", "haproxy", "unshare"))):
         pytest.skip("needs patroni, postgres, haproxy and unshare")
-    flags = ("--consul", "--access=enforce", f"--check-networks={NETWORK}.0/24", f"--dns-listen=0.0.0.0:{DNS_PORT}")
-    cluster = NamespaceCluster(tmp_path, arguments=[*flags, f"--dns-allowed={NETWORK}.0/24"])
+    flags = ("--consul", f"--check-networks={NETWORK}.0/24", f"--dns-listen=0.0.0.0:{DNS_PORT}")
+    cluster = StandardNamespaceCluster(tmp_path, arguments=[*flags, f"--dns-allowed={NETWORK}.0/24"])
     for node, process in cluster.nodes.items():
         process.command += (f"--listen=0.0.0.0:{cluster.addresses[node].http_port}",)  # of its namespace
     with checked(cluster):
-        admin_token = (cluster.data_dir("n1") / "admin-token").read_text().strip()
-        command = recipe_tokens.recipe("consul.md", "patroni")
-        cluster.token = recipe_tokens.create(cluster.addresses["n1"].url, admin_token, command)
         yield cluster
 
 

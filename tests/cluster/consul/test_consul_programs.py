@@ -14,6 +14,7 @@ from tests.differential.consul import servers
 from tests.support import consul_java, programs, recipe_tokens, spring
 from tests.support.containers import container_network
 from tests.support.estate import START_S, Estate, blocks, until_passing
+from tests.support.standard_cluster import java_options
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -74,26 +75,24 @@ def flattened(settings, prefix=""):
             yield f"{prefix}{name}", str(value).lower() if isinstance(value, bool) else value
 
 
-def application_token(estate, name):
-    return estate.create_token(recipe_tokens.recipe("consul.md", "shop").replace("shop", name))
+def application_variables(estate, name):
+    token = estate.create_token(recipe_tokens.recipe("consul.md", "shop").replace("shop", name))
+    return {"CONSUL_TOKEN": token, "JAVA_TOOL_OPTIONS": " ".join(java_options(estate.ca_file))}
 
 
 def run_micronaut(estate, consul, name, *overrides):
     (recipe,) = blocks("consul.md", "Micronaut", "properties")
-    settings = dict(line.split("=") for line in (*recipe.replace("127.0.0.1:8081", consul).split(), *overrides))
+    settings = dict(line.split("=") for line in (*estate.adapt(recipe, consul).split(), *overrides))
     settings |= {"micronaut.application.name": name, "micronaut.server.port": 8000}
-    settings["consul.client.asl-token"] = application_token(estate, name)
     command = consul_java.command("micronaut", *(f"--{key}={each}" for key, each in settings.items()))
-    return estate.network.run(command, {"HOSTNAME": name}, name=name)
+    return estate.network.run(command, {"HOSTNAME": name, **application_variables(estate, name)}, name=name)
 
 
 def run_spring(estate, consul):
     (recipe,) = blocks("consul.md", "Spring Cloud Consul", "yaml")
-    host, _, port = consul.partition(":")
-    settings = dict(flattened(yaml.safe_load(recipe)))
-    settings |= {"spring.cloud.consul.host": host, "spring.cloud.consul.port": port}
+    settings = dict(flattened(yaml.safe_load(estate.adapt(recipe, consul))))
     settings |= {"spring.application.name": "spring", "server.port": 8000}
-    variables = {"CONSUL_TOKEN": application_token(estate, "spring")}
+    variables = application_variables(estate, "spring")
     java = ["java", "-Xmx256m", *spring.QUICK, "-cp", spring.class_path("consul-client"), "Application"]
     return estate.network.run([*java, *(f"--{key}={each}" for key, each in settings.items())], variables)
 
@@ -105,11 +104,11 @@ def run_spring(estate, consul):
 @pytest.mark.parametrize("route", ["directly", "behind-haproxy"])
 def test_nomad_deploys_a_job_from_two_hosts_and_applications_outlast_two_minutes_without_a_quorum(route, tmp_path):
     with container_network(tmp_path) as network:
-        estate = Estate(network, 3, access="enforce")
-        consul = f"{estate.members['n1']}:8080"
+        estate = Estate(network, 3)
+        consul = estate.members["n1"]
         if route == "behind-haproxy":
             estate.run_load_balancer()
-            consul = f"{estate.proxy}:8080"
+            consul = estate.proxy
         first, second = network.new_address(), network.new_address()
         estate.as_admin(f"artemis host declare db-host-1 --address {first} --meta rack=r7")
         token = estate.create_token(recipe_tokens.recipe("consul.md", "nomad"))
@@ -129,12 +128,12 @@ def test_nomad_deploys_a_job_from_two_hosts_and_applications_outlast_two_minutes
         deployed = until_passing(estate, "web", 2)
         assert [node for node, _ in deployed] == [second, "db-host-1"]
         tasks = {
-            row["Node"]["Node"]: f"{row['Service']['Address']}:{row['Service']['Port']}"
+            row["Node"]["Node"]: f"http://{row['Service']['Address']}:{row['Service']['Port']}"
             for row in estate.get("/v1/health/service/web")
         }
 
         def rendered():
-            return {node: network.request(f"http://{task}/peers").text.strip() for node, task in tasks.items()}
+            return {node: network.request(f"{task}/peers").text.strip() for node, task in tasks.items()}
 
         peers = f"{second} db-host-1"
         expected = {"db-host-1": f"db-host-1 r7: {peers}", second: f"{second} : {peers}"}
@@ -145,8 +144,8 @@ def test_nomad_deploys_a_job_from_two_hosts_and_applications_outlast_two_minutes
         registered = {name: until_passing(estate, name, 1) for name in (*applications, "control")}
         (row,) = estate.get("/v1/health/service/micronaut")
         assert row["Service"]["Address"] == applications["micronaut"].ip
-        targets = [*tasks.values(), f"{applications['spring'].ip}:8000/"]
-        health = f"{applications['spring'].ip}:8000/actuator/health"
+        targets = [*tasks.values(), f"http://{applications['spring'].ip}:8000/"]
+        health = f"http://{applications['spring'].ip}:8000/actuator/health"
         assert estate.responds(health), "Spring's health indicator sends no token"
 
         def serves(container):

@@ -39,8 +39,8 @@ def test_a_host_leaves_its_agent_and_keeps_its_name_services_and_checks(tmp_path
     with container_network(tmp_path) as network:
         estate, host = Estate(network, 1), network.new_address()
         old = f"http://{host}:8500"
-        variables = {"OLD": old, "NEW": estate.url, "KIND": "consul", "ARTEMIS_SERVERS": estate.url}
-        variables["CHECKPOINT_DISABLE"] = "1"
+        variables = {"OLD": old, "NEW": estate.url, "KIND": "consul", "CHECKPOINT_DISABLE": "1", **estate.variables}
+        variables["CONSUL_HTTP_TOKEN"] = estate.create_token("artemis token create host --right register")
 
         def run(script):
             return estate.shell(script, host, variables, tmp_path)
@@ -63,7 +63,7 @@ def test_a_host_leaves_its_agent_and_keeps_its_name_services_and_checks(tmp_path
         write_services(files, AGENT_CHECKS, host)
         for address, port in ("127.0.0.1", 9100), (host, 9102):
             server = network.run(["python", "-m", "http.server", "--bind", address, str(port)], at=host)
-            server.wait_until(lambda target=f"{address}:{port}": estate.responds(target, at=host), "listens", 60)
+            server.wait_until(lambda target=f"http://{address}:{port}": estate.responds(target, at=host), "listens", 60)
         agent = network.run(["consul", "agent", f"-config-dir={files}"], variables, at=host)
 
         def has_probed():
@@ -99,7 +99,7 @@ def test_a_host_leaves_its_agent_and_keeps_its_name_services_and_checks(tmp_path
         run("consul leave")
         agent.wait(START_S)
         (proxy,) = blocks(GUIDE, "A proxy on each host", "haproxy")
-        estate.run_haproxy(proxy, host, "127.0.0.1:8500")
+        estate.run_haproxy(proxy, host, "http://127.0.0.1:8500")
         write_services(files, AGENT_CHECKS | dict.fromkeys(("db", "admin"), 'ttl = "60s"'), host)
         (register,) = blocks(GUIDE, "Files in the agent's configuration", "sh")
         run(register.replace("/etc/consul.d", shlex.quote(str(files))))
@@ -112,7 +112,7 @@ def test_a_host_leaves_its_agent_and_keeps_its_name_services_and_checks(tmp_path
         estate.file("check-db", "printf 'a&b #%0244dü' 0; exit $(cat status)")  # the note ends within a character
         estate.file("status", "0")
         for arguments in "service:db sh check-db", "service:admin curl -fsS http://127.0.0.1:9100/":
-            network.run(["./report-check", *arguments.split()], at=host, directory=tmp_path)
+            network.run(["./report-check", *arguments.split()], variables, at=host, directory=tmp_path)
         assert until_passing(estate, "admin", 1) == [("db-host-1", "admin")]
 
         def db_check():
@@ -125,7 +125,7 @@ def test_a_host_leaves_its_agent_and_keeps_its_name_services_and_checks(tmp_path
 
         run(node_check)
         assert estate.passing("public") == []
-        network.run(["./report-check", "disk", "true"], at=host, directory=tmp_path)
+        network.run(["./report-check", "disk", "true"], variables, at=host, directory=tmp_path)
         until_passing(estate, "public", 1)
 
 
@@ -136,9 +136,11 @@ def test_existing_registrations_move_from_the_load_balancer_to_their_hosts(tmp_p
         hosts = [network.new_address() for _ in range(2)]
         ids = {host: f"web/{number} ü" for number, host in enumerate(hosts)}
         balancer = estate.run_load_balancer(lambda config: config.replace("    option forwardfor\n", ""))
+        url = f"https://{estate.proxy}:8443"
+        token = estate.create_token("artemis token create web --right register --exact-service web --write-keys web/")
 
         def put(host, path, body=None):
-            return network.request(f"http://{estate.proxy}:8080/v1/{path}", "PUT", at=host, json=body)
+            return network.request(f"{url}/v1/{path}", "PUT", at=host, token=token, json=body)
 
         def register(host):
             check = {"TTL": "10m", "Status": "passing"}
@@ -156,10 +158,10 @@ def test_existing_registrations_move_from_the_load_balancer_to_their_hosts(tmp_p
         estate.trusts_proxy = True
         estate.start("n1", "--readers=2")
         estate.wait_until_ready()
-        until(lambda: estate.responds(f"{estate.proxy}:8080/readyz"))
+        until(lambda: estate.responds(f"{url}/readyz"))
         assert "no X-Forwarded-For" in register(hosts[0]).headers["warning"]
         until(lambda: all("proxy-hides-hosts" in estate.findings() for _ in range(6)))
-        assert "X-Forwarded-For" in estate.shell(f"artemis status --server {estate.url} || true", hosts[0])
+        assert "X-Forwarded-For" in estate.as_admin("artemis status || true")
 
         # Steps 2 and 3
         balancer.remove()
@@ -171,9 +173,9 @@ def test_existing_registrations_move_from_the_load_balancer_to_their_hosts(tmp_p
 
         # Step 4
         (script,) = blocks("load-balancers.md", "Consul clients", "sh")
-        estate.shell(script.replace("10.0.0.9", estate.proxy).replace("http://10.0.0.1:8080", estate.url), hosts[0])
+        estate.shell(estate.adapt(script).replace("10.0.0.9", estate.proxy), hosts[0], {"CONSUL_HTTP_TOKEN": token})
         assert estate.passing("web") == sorted(ids.items())
         for host in hosts:
-            assert list(network.request(f"http://{estate.proxy}:8080/v1/agent/services", at=host).json()) == [ids[host]]
+            assert list(network.request(f"{url}/v1/agent/services", at=host, token=token).json()) == [ids[host]]
             put(host, f"agent/check/pass/service:{ids[host]}")
         assert estate.get(f"/v1/session/info/{lock}")

@@ -121,6 +121,7 @@ def run_spring(site, profile, configuration):
         *("--server.port=8000", f"--spring.application.name={site.service}"),
         f"--eureka.client.service-url.defaultZone={REGISTRY}/eureka/",
         *(f"--spring.cloud.consul.host={MACHINE}", "--spring.cloud.consul.port=8080"),
+        "--spring.cloud.consul.scheme=http",  # this registry has no TLS
         # The reports in this test do not depend on Actuator's health.
         "--spring.cloud.consul.discovery.heartbeat.use-actuator-health=false",
     ]

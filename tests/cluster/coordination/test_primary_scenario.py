@@ -59,7 +59,7 @@ class Copies:
             stack.callback(wrapper.strike)
             self.start(name)
 
-        place = programs.Place(cluster, cluster.dns_ports["n1"], directory, *free_ports(1))
+        place = programs.Place(None, cluster.dns_ports["n1"], directory, *free_ports(1))
         command = programs.haproxy(place)
         config = Path(command[-1])
         others = "".join(f"    nameserver {node} {HOST}:{cluster.dns_ports[node]}\n" for node in ("n2", "n3"))

@@ -4,6 +4,7 @@ Each is a function that sends one request and returns the port of the instance t
 """
 
 import itertools
+import shutil
 import sys
 import threading
 from contextlib import closing
@@ -21,8 +22,8 @@ from artemis.client import ServiceTransport
 from jepsen_lite.cluster import HOST, free_ports
 from jepsen_lite.waiting import eventually
 from tests.cluster.deploying.scenario import substitute
-from tests.cluster.xds.scenario import ENVOY_LISTENER
-from tests.support import programs
+from tests.cluster.xds.scenario import ENVOY_LISTENER, XDS_BOOTSTRAP
+from tests.support import programs, recipe_tokens
 from tests.support.java_sdk import Sdk
 
 REQUEST_S = 30
@@ -67,7 +68,9 @@ def xds_clients(scenario):
     flags = ["--concurrency", "1", "--disable-hot-restart", "--log-level", "warn"]
     scenario.start("Envoy with xDS", ["envoy", "-c", envoy.file("envoy.yml", config), *flags])
 
-    eventually(lambda: scenario.shell("artemis xds-bootstrap > xds.json"), "a member serves xDS")
+    shutil.copy(scenario.cluster.reader_token_file, scenario.directory / "caller.token")
+    bootstrap = scenario.cluster.adapt(recipe_tokens.command_line("integrations.md", XDS_BOOTSTRAP))
+    eventually(lambda: scenario.shell(bootstrap), "a member serves xDS")
     (port,) = free_ports(1)
     gateway = [sys.executable, "-P", str(Path(__file__).with_name("grpc_gateway.py")), str(port)]
     scenario.start("gRPC", gateway, GRPC_XDS_BOOTSTRAP=str(scenario.directory / "xds.json"))
@@ -88,6 +91,7 @@ class Applications:
         self._http = stack.enter_context(httpx.Client(transport=ServiceTransport(scenario.client), timeout=REQUEST_S))
 
         (recipe,) = scenario.place().snippets("Java clients", programs.PAGE.with_name("migration.md"))
+        recipe = substitute(recipe, {"10.0.0.1:8080": f"{HOST}:{scenario.plain_port}"})
         settings = dict(line.removeprefix("artemis.client.NAME.").split("=") for line in recipe.splitlines())
         self._sdk = Sdk(scenario.directory / "sdk.log")
         self._sdk_lock = threading.Lock()  # its driver takes one call at a time

@@ -5,19 +5,20 @@ import contextlib
 import os
 import re
 import shlex
+import signal
 import socket
 import subprocess
 import sys
 from pathlib import Path
 
-from artemis.client import ArtemisClient
-from jepsen_lite.cluster import HOST, Cluster, free_ports
+from jepsen_lite.cluster import HOST, free_ports
 from jepsen_lite.process import NodeProcess
 from jepsen_lite.reaper import Reaper
 from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
-from tests.support import programs, spring
+from tests.support import programs, recipe_tokens, spring
 from tests.support.backends import METADATA
+from tests.support.standard_cluster import StandardCluster, java_options
 
 GUIDE = programs.PAGE.with_name("deploying.md")
 ARTEMIS = Path(sys.executable).with_name("artemis")
@@ -40,17 +41,18 @@ def is_open(ip, port):
 class Scenario:
     """A cluster of three nodes, and the processes around it. They all end with ``stack``."""
 
-    def __init__(self, stack, directory):
+    def __init__(self, stack, directory, *, has_java_sdk=False):
         self.stack = stack
         self.directory = directory
-        self.dns_port, self.xds_port = free_ports(2)
-        self.cluster = Cluster(directory / "cluster", arguments=("--consul", "--check-networks=127.0.0.0/8"))
+        self.dns_port, self.xds_port, self.plain_port = free_ports(3)
+        self.cluster = StandardCluster(directory / "cluster", arguments=("--consul", "--check-networks=127.0.0.0/8"))
         self.cluster.nodes["n2"].command += (f"--dns-listen={HOST}:{self.dns_port}",)
         self.cluster.nodes["n3"].command += (f"--xds-listen={HOST}:{self.xds_port}",)
+        if has_java_sdk:  # it supports neither TLS nor tokens. The other callers still need theirs at n1 and n3.
+            self.cluster.nodes["n2"].command += (f"--plain-listen={HOST}:{self.plain_port}", f"--anonymous-read={HOST}")
         stack.enter_context(checked(self.cluster))
-        urls = [address.url for address in self.cluster.addresses.values()]
-        self.client = stack.enter_context(ArtemisClient(urls))
-        self._environment = {"ARTEMIS_SERVERS": ",".join(urls), "PATH": f"{ARTEMIS.parent}:{os.environ['PATH']}"}
+        self.client = stack.enter_context(self.cluster.client())
+        self._environment = {**self.cluster.variables, "PATH": f"{ARTEMIS.parent}:{os.environ['PATH']}"}
         self._reaper = stack.enter_context(contextlib.closing(Reaper()))
         self._units = {}
         self._machines = {}
@@ -75,10 +77,11 @@ class Scenario:
     def install_orders(self, ip, drain=None):
         """Install the guide's unit on a machine, and return its port. ``drain`` replaces the printed one."""
         place = self.place()
-        unit = configparser.ConfigParser(interpolation=None)
-        (text,) = programs.snippets("Running an instance", GUIDE)
-        members = enumerate(self.cluster.addresses.values(), 1)
-        unit.read_string(substitute(text, {f"10.0.0.{n}:8080": f"{HOST}:{each.http_port}" for n, each in members}))
+        unit = configparser.ConfigParser(interpolation=None, strict=False)  # ``Environment`` is repeated
+        token = self.cluster.token("artemis token create orders --right register --exact-service orders")
+        (text,) = place.snippets("Running an instance", GUIDE)
+        text = substitute(text, {"/etc/orders/orders.token": place.file("orders.token", token)})
+        unit.read_string(text)
         assert unit["Install"]["WantedBy"] == "multi-user.target"  # ``_reboot`` starts the unit again
         service = unit["Service"]
         assert service["KillMode"] == "mixed"  # as in ``systemctl`` below, SIGTERM goes only to the main process
@@ -94,9 +97,10 @@ class Scenario:
         if drain is not None:
             replacements["--drain 5s"] = f"--drain {drain}"
         command = shlex.split(substitute(service["ExecStart"], replacements))
-        variable, value = service["Environment"].split("=")
+        assignments = " ".join(re.findall(r"^Environment=(.*)$", text, re.M))
+        variables = dict(each.split("=") for each in assignments.split())
         name = f"orders@{place.port}"
-        self._install(name, NodeProcess(name, command, self.directory / f"{name}.log", {variable: value}))
+        self._install(name, NodeProcess(name, command, self.directory / f"{name}.log", variables))
         self._machines[place.port] = ip
         return place.port
 
@@ -108,7 +112,8 @@ class Scenario:
     def start_spring(self, service, registry, *, with_recipe=True):
         """Start the unit ``SERVICE@PORT``: a Spring application whose ``application.yml`` is the manual's recipe.
 
-        ``registry`` is Eureka or Consul. Without the recipe, the application gets only the address of a node.
+        ``registry`` is Eureka or Consul. Without the recipe, the application gets only the address of a node, and its
+        token.
         """
         place = self.place()
         properties = {
@@ -120,15 +125,23 @@ class Scenario:
             # The reports in this test do not depend on Actuator's health.
             "spring.cloud.consul.discovery.heartbeat.use-actuator-health": "false",
         }
+        command = recipe_tokens.recipe(programs.SPRING_RECIPES[registry][1].name, "shop").replace("shop", service)
+        token = self.cluster.token(command.replace("create ", f"create {registry}-"))
         if with_recipe:
             (recipe,) = place.snippets(*programs.SPRING_RECIPES[registry])
             properties["spring.config.location"] = "file:" + place.file("application.yml", recipe)
         else:
             node = self.cluster.addresses["n1"]
-            properties["eureka.client.service-url.defaultZone"] = f"{node.url}/eureka/"
+            properties["eureka.client.service-url.defaultZone"] = (
+                f"https://shop:{token}@{HOST}:{node.http_port}/eureka/"
+            )
+            properties["spring.cloud.consul.discovery.acl-token"] = token
+            properties["spring.cloud.consul.scheme"] = "https"
             properties["spring.cloud.consul.host"] = HOST
             properties["spring.cloud.consul.port"] = node.http_port
-        program = spring.Program(f"{registry.lower()}-client", place.port, place.directory, properties)
+        profile, trust = f"{registry.lower()}-client", java_options(self.cluster.ca_file)
+        program = spring.Program(profile, place.port, place.directory, properties, trust)
+        program.environment[f"{registry.upper()}_TOKEN"] = token
         self._install(f"{service}@{place.port}", program)
         program.start(self._reaper)
         return program
@@ -169,6 +182,10 @@ class Scenario:
             self._units[unit].terminate(COMMAND_S)
         if verb != "stop":
             self._units[unit].start(self._reaper)
+
+    def unregister(self, port):
+        """Make an instance of ``orders`` unregister, without waiting for its drain."""
+        os.kill(self._units[f"orders@{port}"].pid, signal.SIGTERM)
 
     def _reboot(self, ip):
         """Kill the machine's instance of ``orders``, so that its own drain cannot make up for the script's."""

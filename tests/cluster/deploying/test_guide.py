@@ -19,7 +19,7 @@ from jepsen_lite.waiting import until
 from tests.cluster.deploying import callers
 from tests.cluster.deploying.load import Load
 from tests.cluster.deploying.scenario import GUIDE, Scenario, substitute
-from tests.support.backends import checked_backend
+from tests.support.backends import checked_backend, until_none_reaches
 from tests.support.programs import snippets
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -29,9 +29,9 @@ OTHER_MACHINE = "127.0.0.8"
 
 
 @pytest.fixture
-def scenario(tmp_path):
+def scenario(tmp_path, request):
     with contextlib.ExitStack() as stack:
-        yield Scenario(stack, tmp_path)
+        yield Scenario(stack, tmp_path, has_java_sdk="class_path" in request.fixturenames)
 
 
 @pytest.mark.needs("curl", "envoy", "haproxy", "nginx", "traefik")
@@ -131,6 +131,20 @@ def deploy_orders(scenario, of_orders, old, other):
 
     # The control. All callers may happen to poll just in time for one stop, but not for three.
     assert any(stop_without_drain(scenario, of_orders, [new, other]) for _ in range(3))
+    remove_last_instance(scenario, of_orders, [new, other])
+
+
+def remove_last_instance(scenario, of_orders, others):
+    """An empty service is a special case for most callers: NXDOMAIN, a missing application, or an empty list."""
+    last = scenario.start_orders(MACHINE, drain="1h")
+    scenario.shell("artemis wait orders --count 3")
+    for port in others:
+        scenario.unregister(port)
+    with Load(of_orders, pause_s=0.03) as load:
+        load.wait_until_served_by(last)
+    scenario.unregister(last)
+    until_none_reaches(of_orders)
+    assert callers.get(f"http://{MACHINE}:{last}/") == last
 
 
 def stop_without_drain(scenario, of_orders, others):

@@ -14,13 +14,14 @@ import httpx
 import orjson
 import pytest
 
-from jepsen_lite.cluster import HOST, Cluster, free_ports
+from jepsen_lite.cluster import HOST, free_ports
 from jepsen_lite.environment import download_environment
 from jepsen_lite.waiting import until
 from tests.cluster.calls import checked
-from tests.support import programs, spring
+from tests.support import programs, recipe_tokens, spring
 from tests.support.environment import require
 from tests.support.paths import ROOT
+from tests.support.standard_cluster import StandardCluster, java_options
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -35,15 +36,21 @@ SETTLE_S = 300
 
 
 @pytest.fixture(scope="module")
-def node(tmp_path_factory):
-    with checked(Cluster(tmp_path_factory.mktemp("node"), size=1)) as cluster:
-        url = cluster.addresses["n1"].url
-        with httpx.Client(base_url=url, timeout=30, trust_env=False, headers={"connection": "close"}) as client:
-            yield client
+def cluster(tmp_path_factory):
+    with checked(StandardCluster(tmp_path_factory.mktemp("node"), size=1)) as cluster:
+        yield cluster
 
 
-def eureka_url(node):
-    return str(node.base_url.join("/eureka"))
+@pytest.fixture(scope="module")
+def node(cluster):
+    with cluster.http() as client:
+        yield client
+
+
+def eureka_url(cluster, service):
+    """The URL with the manual's token for an application as its password."""
+    token = cluster.token(recipe_tokens.recipe("eureka.md", "shop").replace("shop", service))
+    return cluster.adapt(f"https://{service}:{token}@10.0.0.1:8443/eureka")
 
 
 def in_traffic(node, service):
@@ -55,10 +62,10 @@ def in_traffic(node, service):
 @pytest.mark.repetition(
     of="cluster/eureka/test_eureka_clients.py::test_fargo_registers_changes_and_unregisters_an_instance"
 )
-def test_two_spring_replicas_survive_a_pause_and_a_restart_after_a_status_override(node, tmp_path):
+def test_two_spring_replicas_survive_a_pause_and_a_restart_after_a_status_override(cluster, node, tmp_path):
     properties = {
         "spring.application.name": "shop",
-        "eureka.client.service-url.defaultZone": f"{eureka_url(node)}/",
+        "eureka.client.service-url.defaultZone": eureka_url(cluster, "shop") + "/",
         "eureka.instance.hostname": HOST,
         "eureka.instance.ip-address": HOST,
         "management.endpoints.web.exposure.include": "serviceregistry",
@@ -74,7 +81,9 @@ def test_two_spring_replicas_survive_a_pause_and_a_restart_after_a_status_overri
     with contextlib.ExitStack() as stack:
 
         def start(port):
-            return stack.enter_context(spring.running("eureka-client", port, tmp_path, properties))
+            return stack.enter_context(
+                spring.running("eureka-client", port, tmp_path, properties, java_options(cluster.ca_file))
+            )
 
         replicas = [start(port) for port in free_ports(2)]
         for replica in replicas:
@@ -115,7 +124,7 @@ def fargo():
 
 @pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("wire_format", ["xml", "json"])
-def test_fargo_registers_changes_and_unregisters_an_instance(node, fargo, wire_format, tmp_path):
+def test_fargo_registers_changes_and_unregisters_an_instance(cluster, node, fargo, wire_format, tmp_path):
     expected = {
         "register": ("STARTING", ""),
         "up": ("UP", ""),
@@ -124,7 +133,10 @@ def test_fargo_registers_changes_and_unregisters_an_instance(node, fargo, wire_f
         "drain": ("OUT_OF_SERVICE", "blue"),
         "deregister": (None, None),
     }
-    log, command = tmp_path / "fargo.log", [fargo, eureka_url(node), wire_format]
+    log, command = (
+        tmp_path / "fargo.log",
+        ["env", f"SSL_CERT_FILE={cluster.ca_file}", fargo, eureka_url(cluster, "gopher"), wire_format],
+    )
     with (
         log.open("wb") as errors,
         subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, bufsize=0) as process,
@@ -140,7 +152,7 @@ def test_fargo_registers_changes_and_unregisters_an_instance(node, fargo, wire_f
     assert process.returncode == 0
 
 
-def test_prometheus_discovers_instances_of_any_protocol(node, tmp_path):
+def test_prometheus_discovers_instances_of_any_protocol(cluster, node, tmp_path):
     require("prometheus")
     port, first, second = free_ports(3)
     fields = {
@@ -157,7 +169,7 @@ def test_prometheus_discovers_instances_of_any_protocol(node, tmp_path):
     other |= {"ip": HOST, "port": second, "metadata": {"team": "b"}}
     node.post("/api/registry/register", json={"instances": [other]}).raise_for_status()
     (recipe,) = programs.snippets("Other clients", programs.EUREKA_PAGE)
-    snippet = recipe.replace("http://127.0.0.1:8081/eureka", eureka_url(node))
+    snippet = cluster.adapt(recipe)
     only_these = "    relabel_configs: [{source_labels: [__meta_eureka_app_name], regex: METRICS, action: keep}]\n"
     config = tmp_path / "prometheus.yml"
     config.write_text(f"{snippet}        refresh_interval: 1s\n{only_these}")
@@ -179,3 +191,5 @@ def test_prometheus_discovers_instances_of_any_protocol(node, tmp_path):
         until(targets, equals={f"{HOST}:{first}": "a", f"{HOST}:{second}": "b"}, seconds=SETTLE_S)
         assert node.delete(f"/eureka/apps/METRICS/{HOST}").status_code == 200
         until(targets, equals={f"{HOST}:{second}": "b"}, seconds=SETTLE_S)
+        node.post("/api/registry/unregister", json={"instances": [other]}).raise_for_status()
+        until(targets, equals={}, seconds=SETTLE_S)

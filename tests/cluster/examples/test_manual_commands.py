@@ -58,7 +58,7 @@ def test_a_canary_goes_from_creation_to_rollback_and_promotion(cluster: Cluster,
                 assert 40 < int(capsys.readouterr().out) < 180
             if reason == "error rate":
                 assert [each.instance_id for each in client.lookup("orders").instances] == ["orders-1"]
-    (recipe,) = re.findall(r"'http://127.0.0.1:8081(/api/discovery/.*)'", (ROOT / "docs/clients.md").read_text("utf-8"))
+    (recipe,) = re.findall(r"'https://10.0.0.1:8443(/api/discovery/.*)'", (ROOT / "docs/clients.md").read_text("utf-8"))
     found = httpx.get(url + recipe, trust_env=False).json()["service"]["instances"]
     assert [each["instance_id"] for each in found] == ["orders-3"]
     assert checked == list(CANARY_PERCENT)

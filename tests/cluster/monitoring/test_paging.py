@@ -1,5 +1,6 @@
 """The configuration of ``docs/monitoring.md`` under the real Prometheus and Alertmanager, up to a chat's webhook."""
 
+import os
 import re
 import signal
 import subprocess
@@ -12,13 +13,14 @@ import httpx
 import orjson
 import pytest
 
-from jepsen_lite.cluster import HOST, READY_S, Cluster, free_ports
+from jepsen_lite.cluster import HOST, READY_S, free_ports
 from jepsen_lite.waiting import TRANSIENT, until
 from tests.cluster.calls import checked
 from tests.support.backends import checked_backend
 from tests.support.ending_programs import Wrapped
 from tests.support.paths import ROOT
 from tests.support.programs import running, snippets
+from tests.support.standard_cluster import StandardCluster
 from tests.support.wrapped_programs import ARTEMIS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.needs("prometheus", "prometheus-alertmanager")]
@@ -58,9 +60,9 @@ class Webhook(BaseHTTPRequestHandler):
 
 
 class Monitoring:
-    """Prometheus, Alertmanager and a chat. Only the addresses and the durations differ from the manual."""
+    """Prometheus, Alertmanager and a chat. Only addresses, paths and durations differ from the manual."""
 
-    def __init__(self, directory, stack, config, clusters):
+    def __init__(self, directory, stack, config, cluster):
         self.directory = directory
         self.port, alertmanager_port, chat_port = free_ports(3)
         self._prometheus = stack.enter_context(ExitStack())
@@ -73,16 +75,13 @@ class Monitoring:
         (routes,) = snippets("Alertmanager", PAGE)
         routes, replaced = re.subn(r"https://chat\.example", f"http://{HOST}:{chat_port}", routes)
         assert replaced == 1
-        routes = routes.replace("http://127.0.0.1:8081", clusters[0].addresses["n1"].url)
+        routes = cluster.adapt(routes)
         (directory / "alertmanager.yml").write_text(faster(routes))
         flags = [f"--config.file={directory}/alertmanager.yml", f"--storage.path={directory}/alertmanager"]
         flags += [f"--web.listen-address={HOST}:{alertmanager_port}", "--cluster.listen-address="]
         stack.enter_context(running(directory, "prometheus-alertmanager", *flags))
 
-        ports = {"9093": alertmanager_port}
-        for first, cluster in zip((8081, 8084), clusters, strict=False):
-            ports |= {str(first + n): address.http_port for n, address in enumerate(cluster.addresses.values())}
-        config = re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda found: str(ports[found[0]]), config)
+        config = cluster.adapt(config).replace("127.0.0.1:9093", f"{HOST}:{alertmanager_port}")
         (directory / "prometheus.yml").write_text(faster(config))
         for name in ("alerts.yml", "service-alerts.yml"):
             (directory / name).write_text(faster((ROOT / "configs" / name).read_text("utf-8")))
@@ -129,14 +128,14 @@ class Monitoring:
 
 
 @contextmanager
-def monitoring(directory, config, *clusters):
+def monitoring(directory, config, cluster):
     with ExitStack() as stack:
-        yield Monitoring(directory, stack, config, clusters)
+        yield Monitoring(directory, stack, config, cluster)
 
 
 def artemis(cluster, *arguments):
-    servers = ",".join(address.url for address in cluster.addresses.values())
-    done = subprocess.run([ARTEMIS, *arguments, "--server", servers], capture_output=True, text=True, check=False)
+    variables = os.environ | cluster.variables
+    done = subprocess.run([ARTEMIS, *arguments], env=variables, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     return done.stdout
 
@@ -144,9 +143,8 @@ def artemis(cluster, *arguments):
 def post(cluster, path, body):
     def attempt():
         url = cluster.addresses[cluster.running()[0]].url + path
-        url = url.replace("http:", "https:") if cluster.tls else url
         response = httpx.post(
-            url, json=body, headers=cluster.credentials, verify=cluster.tls or True, trust_env=False, timeout=READY_S
+            url, json=body, headers=cluster.credentials, verify=cluster.tls, trust_env=False, timeout=READY_S
         )
         assert response.json().get("response_status", {}).get("status") == "success", response.text
         return True
@@ -196,7 +194,7 @@ def operate_without_an_outage(cluster, watch):
 
 def test_outages_page_once_and_ordinary_operations_page_nobody(tmp_path):
     (config,) = snippets("Prometheus", PAGE)
-    cluster = Cluster(tmp_path / "cluster", arguments=["--check-networks=127.0.0.0/8", "--region=local"])
+    cluster = StandardCluster(tmp_path / "cluster", arguments=["--check-networks=127.0.0.0/8", "--region=local"])
     with checked(cluster), checked_backend() as backend:
         register(cluster, "payments")
         check = {"type": "http", "url": f"http://{HOST}:{backend.server_port}/health", "interval_ms": 1_000}
@@ -224,7 +222,8 @@ def test_outages_page_once_and_ordinary_operations_page_nobody(tmp_path):
             watch.wait_for_pages(pages)
             link = watch.links()[down("&lt;!everyone>")]
             assert link == watch.links()["the page for &lt;!everyone> has ended"]
-            assert "<h1>&lt;!everyone&gt;</h1>" in httpx.get(link, trust_env=False, timeout=READY_S).text
+            with cluster.http() as http:
+                assert "<h1>&lt;!everyone&gt;</h1>" in http.get(link).text
 
             # The new Prometheus has no data, so it has never seen a member.
             cluster.kill(*cluster.ids)
@@ -255,15 +254,16 @@ def stop_in_orderly_ways(cluster, watch, run):
 
 
 @pytest.mark.repetition(of="property/test_outage_rules.py::test_pager_status_overview_and_list_follow_the_table")
-def test_a_crash_and_an_expiry_beside_a_drained_machine_page_and_orderly_stops_do_not(tmp_path):
+def test_a_crash_and_an_expiry_beside_a_drained_machine_page_and_orderly_stops_do_not(tmp_path, monkeypatch):
     (config,) = snippets("Prometheus", PAGE)
-    cluster = Cluster(tmp_path / "cluster", arguments=["--region=local"])
+    cluster = StandardCluster(tmp_path / "cluster", arguments=["--region=local"])
     with (
         checked(cluster),
         monitoring(tmp_path, config.replace("[payments]", "[]"), cluster) as watch,
         ExitStack() as stack,
     ):
-        run = partial(Wrapped, stack, tmp_path, ",".join(address.url for address in cluster.addresses.values()))
+        cluster.log_in(monkeypatch)
+        run = partial(Wrapped, stack, tmp_path, ",".join(cluster.urls))
         aborting = run("aborting")
         stop_in_orderly_ways(cluster, watch, run)
 
@@ -290,13 +290,13 @@ def test_a_crash_and_an_expiry_beside_a_drained_machine_page_and_orderly_stops_d
 
 @pytest.mark.repetition(of="unit/configs/test_alerts.py::test_one_cluster_does_not_hide_another")
 def test_one_of_two_clusters_loses_its_quorum(tmp_path):
-    (config,), (members,) = snippets("Prometheus", PAGE), snippets("Several clusters", PAGE)
-    config, replaced = re.subn(r"    static_configs: &members\n.*\n", members, config)
-    assert replaced == 1
-    with checked(Cluster(tmp_path / "eu")) as eu, checked(Cluster(tmp_path / "us")) as us:
-        for cluster in (eu, us):
+    (config,), (jobs,) = snippets("Prometheus", PAGE), snippets("Several clusters", PAGE)
+    config = "".join(config.partition("scrape_configs:\n")[:2])
+    with checked(StandardCluster(tmp_path / "eu")) as eu, checked(StandardCluster(tmp_path / "us")) as us:
+        for name, cluster in ("eu", eu), ("us", us):
             register(cluster, "payments")
-        with monitoring(tmp_path, config, eu, us) as watch:
+            config += cluster.adapt(re.sub(r"\beu\b", name, jobs.replace("eu/", "")))
+        with monitoring(tmp_path, config, eu) as watch:
             watch.wait_for("count(artemis:services_current) == 6")
             us.kill("n2", "n3")
             watch.wait_for_pages({("us", NO_LEADER): ["firing"]})
@@ -305,26 +305,20 @@ def test_one_of_two_clusters_loses_its_quorum(tmp_path):
             # Without a quorum, a restarted member cannot catch up.
             us.kill("n1")
             us.restart("n1")
-            url = us.addresses["n1"].url + "/metrics/services"
-            assert (
-                until(lambda: httpx.get(url, trust_env=False, timeout=READY_S), ignoring=TRANSIENT).status_code == 503
-            )
+            assert until(lambda: us.probe("n1", "GET", "/metrics/services", timeout_s=READY_S))[0] == 503
             us.heal()
             until(lambda: watch.history()["us", NO_LEADER][-1], seconds=WAIT_S, equals="resolved")
             assert {cluster for cluster, _ in watch.history()} == {"us"}
 
 
-def test_the_scrapes_work_with_tls_tokens_and_workers(tmp_path):
-    (config,), (secure,) = snippets("Prometheus", PAGE), snippets("Tokens and TLS", PAGE)
+def test_the_scrapes_work_with_workers(tmp_path):
+    (config,) = snippets("Prometheus", PAGE)
     (probe_port,) = free_ports(1)
-    cluster = Cluster(tmp_path / "cluster", secure=True)
+    cluster = StandardCluster(tmp_path / "cluster")
     cluster.nodes["n1"].command += ("--readers=1", f"--probe-listen={HOST}:{probe_port}")
     with checked(cluster):
         register(cluster, "payments")
-        created = cluster.manage("/api/tokens/create", {"id": "prometheus", "right": "read"})
-        (tmp_path / "token").write_text(orjson.loads(created)["token"] + "\n")
-        (tmp_path / "ca.pem").write_text(cluster.ca_pem)
-        with monitoring(tmp_path, re.sub(r"(?m)^  - job_name.*\n", rf"\g<0>{secure}", config), cluster) as watch:
+        with monitoring(tmp_path, config, cluster) as watch:
             watch.wait_for('sum(artemis_service_instances{service_id="payments"}) + sum(artemis:member_up) == 6')
         assert (
             httpx.get(f"http://{HOST}:{probe_port}/metrics/services", trust_env=False, timeout=READY_S).status_code

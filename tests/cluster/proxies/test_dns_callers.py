@@ -16,7 +16,7 @@ import pytest
 from jepsen_lite.cluster import HOST, free_ports
 from jepsen_lite.waiting import TRANSIENT, until
 from tests.support import programs
-from tests.support.backends import fetch
+from tests.support.backends import fetch, until_none_reaches
 from tests.support.environment import require
 from tests.support.name_server import in_order
 from tools.local_cluster import ARTEMIS_NODE, LocalCluster
@@ -90,12 +90,12 @@ class Site:
         stack.enter_context(cluster)
         self.url = cluster.urls["n1"]
         self._registered = []
-        self._callers = {}
+        self.callers = {}
         commands = {"HAProxy": programs.haproxy, "nginx": programs.nginx, "CoreDNS": coredns, "dnsmasq": dnsmasq}
         for name, command in commands.items():
-            at = programs.Place(cluster, dns_port, directory, *free_ports(1))
+            at = programs.Place(None, dns_port, directory, *free_ports(1))
             stack.enter_context(programs.running(directory, *command(at)))
-            self._callers[name] = partial(self._through_proxy if name in PROXIES else self._to_first_address, at.port)
+            self.callers[name] = partial(self._through_proxy if name in PROXIES else self._to_first_address, at.port)
 
     def _through_proxy(self, port):
         return fetch(f"http://{HOST}:{port}/")
@@ -133,7 +133,7 @@ class Site:
 
         for name in callers:
             ignored = (*TRANSIENT, dns.exception.Timeout)
-            until(partial(is_spread, self._callers[name]), f"{name} follows {weights}", 60, ignoring=ignored)
+            until(partial(is_spread, self.callers[name]), f"{name} follows {weights}", 60, ignoring=ignored)
 
 
 @pytest.mark.repetition(of="cluster/proxies/test_traffic_scenario.py::test_every_caller_sends_the_reported_shares")
@@ -170,3 +170,6 @@ def test_requests_follow_instances_weights_a_canary_and_host_names(tmp_path):
             subprocess.run([ARTEMIS_NODE.with_name("artemis"), *command], check=True, timeout=60)
             site.expect(PROXIES, proxied)
             site.expect(FORWARDERS, dict.fromkeys(forwarded, 1))
+
+        site.replace_instances()
+        until_none_reaches(site.callers)

@@ -8,15 +8,17 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import orjson
 import pytest
 
-from artemis.client import ArtemisClient, Instance
-from jepsen_lite.cluster import HOST, Cluster, free_ports
-from jepsen_lite.waiting import eventually
+from artemis.client import Instance
+from jepsen_lite.cluster import HOST, free_ports
+from jepsen_lite.waiting import eventually, until
 from tests.cluster.calls import checked
 from tests.support.backends import METADATA, Look, backend, fetch, through
 from tests.support.hostile import hostile_instances
 from tests.support.programs import COMMANDS, Place, require_programs, running
+from tests.support.standard_cluster import StandardCluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -38,25 +40,27 @@ def scraped(port: int) -> Look:
 class Story:
     """A cluster, and what each program sees of the service ``orders``."""
 
-    def __init__(self, cluster: Cluster, programs: dict[str, Look]) -> None:
-        self._url = cluster.addresses["n1"].url
+    def __init__(self, cluster: StandardCluster, programs: dict[str, Look]) -> None:
+        self._cluster = cluster
         self._programs = programs
 
     def call(self, operation: str, port: int, **fields: object) -> None:
         """Change the instance at ``port``."""
         key = {"region_id": "lab", "service_id": "orders", "instance_id": f"o-{port}"}
         if operation in ("pull-out", "bring-back"):
-            fetch(f"{self._url}/api/{operation}", {"instance": key, "by": "ann", "reason": "a test"})
+            self._cluster.manage(f"/api/{operation}", {"instance": key, "by": "ann", "reason": "a test"})
         else:
             self.register([{**key, "ip": HOST, "port": port, "metadata": METADATA, **fields}])
 
     def register(self, instances: list[dict[str, Any]]) -> None:
-        answer = fetch(f"{self._url}/api/registry/register", {"instances": instances})
+        answer = orjson.loads(self._cluster.manage("/api/registry/register", {"instances": instances}))
         assert answer["response_status"]["status"] == "success", answer
 
     def lists(self, ports: set[int]) -> None:
         """Assert that look-ups find just these instances."""
-        found = fetch(f"{self._url}/api/discovery/service?service_id=orders")["service"]["instances"]
+        found = orjson.loads(self._cluster.text("n1", "/api/discovery/service?service_id=orders", 10))["service"][
+            "instances"
+        ]
         assert {f"o-{port}" for port in ports} == {each["instance_id"] for each in found}
 
     def all_see(self, ports: set[int], what: str) -> None:
@@ -83,7 +87,7 @@ class Story:
 
 
 @contextlib.contextmanager
-def programs(cluster: Cluster, dns_port: int, directory: Path) -> Iterator[dict[str, Look]]:
+def programs(cluster: StandardCluster, dns_port: int, directory: Path) -> Iterator[dict[str, Look]]:
     """All programs, each with the port where it listens."""
     with contextlib.ExitStack() as stack:
         found: dict[str, Look] = {}
@@ -99,11 +103,11 @@ def programs(cluster: Cluster, dns_port: int, directory: Path) -> Iterator[dict[
 def test_programs_follow_an_instance_and_keep_the_living_through_an_outage(tmp_path: Path) -> None:
     require_programs()
     (dns_port,) = free_ports(1)
-    cluster = Cluster(tmp_path / "cluster", arguments=("--consul",))
+    cluster = StandardCluster(tmp_path / "cluster", arguments=("--consul",))
     cluster.nodes["n1"].command += ("--dns-listen", f"{HOST}:{dns_port}")
     with checked(cluster), backend() as first, backend() as second, programs(cluster, dns_port, tmp_path) as found:
         story = Story(cluster, found)
-        with ArtemisClient([address.url for address in cluster.addresses.values()]) as client:
+        with cluster.client() as client:
             living = Instance(
                 service_id="orders", instance_id=f"o-{first}", url=f"http://{HOST}:{first}/", metadata=METADATA
             )
@@ -130,7 +134,12 @@ def test_programs_follow_an_instance_and_keep_the_living_through_an_outage(tmp_p
             story.call("register", second, lease_ttl_ms=600_000)
             story.all_see({first, second}, "programs follow again")
 
+            story.call("pull-out", second)
+            story.all_see({first}, "one instance is left")
+        # The client has unregistered it. tests/cluster/deploying does this to the other callers.
+        until(found["Prometheus"], "Prometheus drops the last instance", equals=set())
 
-def refused(cluster: Cluster) -> None:
+
+def refused(cluster: StandardCluster) -> None:
     """Assert that the first node has refused to answer since its start."""
     assert 'operation="prometheus",outcome="http-503"' in cluster.text("n1", "/metrics")

@@ -4,25 +4,24 @@ from __future__ import annotations
 
 import contextlib
 import json
-import re
 import shlex
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from pathlib import Path
 
 import httpx
 import pytest
 
 from artemis.api.programs.cli import tools
-from artemis.client import ArtemisClient, Check, Instance, ServiceTransport
-from jepsen_lite.cluster import HOST, Cluster, free_ports
+from artemis.client import Check, Instance, ServiceTransport
+from jepsen_lite.cluster import HOST, free_ports
 from jepsen_lite.regions import link
 from jepsen_lite.registry import REGION
 from jepsen_lite.waiting import eventually
 from tests.cluster.calls import checked
 from tests.support import programs
 from tests.support.backends import METADATA, checked_backend, fetch
+from tests.support.standard_cluster import StandardCluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -56,9 +55,6 @@ class Scenario:
             place = programs.Place(cluster, dns_port, directory / name.replace(" ", "-"), *free_ports(1))
             place.directory.mkdir()
             command = programs.COMMANDS[name](place)
-            if name == "Envoy":  # the manual lists three members, and this cluster has one
-                config = Path(command[2])
-                config.write_text(re.sub(r"(?m)^.*port_value: 808[23]\b.*\n", "", config.read_text()))
             self._stack.enter_context(programs.running(place.directory, *command))
             self.callers[name] = partial(fetch, f"http://{HOST}:{place.port}/", host="orders.example")
         http = self._stack.enter_context(httpx.Client(transport=ServiceTransport(client), timeout=30))
@@ -104,11 +100,13 @@ def test_every_caller_sends_the_reported_shares(tmp_path, capsys, monkeypatch):
     probes = ["--check-networks", "127.0.0.0/8"]
     arguments = ["--consul", "--dns-listen", f"{HOST}:{dns_port}", *probes]
     with contextlib.ExitStack() as stack:
-        exporter = stack.enter_context(checked(Cluster(tmp_path / "eu", size=1, arguments=["--region", "eu", *probes])))
-        cluster = stack.enter_context(checked(Cluster(tmp_path / "here", size=1, arguments=arguments)))
-        eu, here = (stack.enter_context(ArtemisClient([each.addresses["n1"].url])) for each in (exporter, cluster))
+        exporter = stack.enter_context(
+            checked(StandardCluster(tmp_path / "eu", size=1, arguments=["--region", "eu", *probes]))
+        )
+        cluster = stack.enter_context(checked(StandardCluster(tmp_path / "here", size=1, arguments=arguments)))
+        eu, here = (stack.enter_context(each.client()) for each in (exporter, cluster))
         link(exporter, cluster, REGION)
-        monkeypatch.setenv("ARTEMIS_SERVERS", cluster.addresses["n1"].url)
+        cluster.log_in(monkeypatch)
         scenario = Scenario(stack, capsys)
         for name, group in (("s1", "stable"), ("s2", "stable"), ("n1", "next")):
             scenario.start_backend(here, name, group)

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
 from pathlib import Path
 
 import httpx
 import pytest
 
-from artemis.client import ArtemisClient, Check, Instance, ServiceTransport
+from artemis.client import Check, Instance, ServiceTransport
 from artemis.regions.failover import FAILBACK_AFTER_MS
-from jepsen_lite.cluster import HOST, Cluster, free_ports
+from jepsen_lite.cluster import HOST, free_ports
 from jepsen_lite.regions import link
 from jepsen_lite.registry import REGION, ZONE
 from jepsen_lite.waiting import until, until_async
@@ -20,6 +19,7 @@ from tests.cluster.calls import checked
 from tests.support import programs, spring
 from tests.support.backends import REQUESTS, backend, checked_backend, through
 from tests.support.java_sdk import HURRIED, Sdk
+from tests.support.standard_cluster import StandardCluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -35,9 +35,10 @@ def instance(region, service_id, port, instance_id="db-1"):
 class Regions:
     """This region imports ``eu``. Each test has its own service."""
 
-    def __init__(self, cluster, dns_port, here, eu):
+    def __init__(self, cluster, dns_port, plain_port, here, eu):
         self.cluster, self.dns_port, self.here, self.eu = cluster, dns_port, here, eu
-        self.url = cluster.addresses["n1"].url
+        self.url = f"http://{HOST}:{plain_port}"
+        """For the Java SDK, which supports neither TLS nor tokens."""
 
     def set_policy(self, service_id):
         self.cluster.manage("/api/failover", {"service_id": service_id, "regions": ["eu"], **BY})
@@ -49,16 +50,17 @@ class Regions:
 
 @pytest.fixture(scope="module")
 def regions(tmp_path_factory):
-    directory, (dns_port,) = tmp_path_factory.mktemp("regions"), free_ports(1)
+    directory, (dns_port, plain_port) = tmp_path_factory.mktemp("regions"), free_ports(2)
     arguments = ["--dns-listen", f"{HOST}:{dns_port}", "--check-networks", "127.0.0.0/8"]
+    arguments += [f"--plain-listen={HOST}:{plain_port}", f"--anonymous-read={HOST}"]
     with (
-        checked(Cluster(directory / "eu", size=1, arguments=["--region", "eu"])) as exporter,
-        checked(Cluster(directory / "here", size=1, arguments=arguments)) as importer,
-        ArtemisClient([exporter.addresses["n1"].url]) as eu,
-        ArtemisClient([importer.addresses["n1"].url]) as here,
+        checked(StandardCluster(directory / "eu", size=1, arguments=["--region", "eu"])) as exporter,
+        checked(StandardCluster(directory / "here", size=1, arguments=arguments)) as importer,
+        exporter.client() as eu,
+        importer.client() as here,
     ):
         link(exporter, importer, REGION)
-        yield Regions(importer, dns_port, here, eu)
+        yield Regions(importer, dns_port, plain_port, here, eu)
 
 
 @contextlib.contextmanager
@@ -67,9 +69,8 @@ def envoy(regions, directory, service_name, settings=""):
     place = regions.place(directory)
     command = programs.envoy(place)
     config = Path(command[2])
-    text = re.sub(r"(?m)^.*port_value: 808[23]\b.*\n", "", config.read_text())  # this cluster has one member
     eds = "      eds_cluster_config:\n"
-    config.write_text(text.replace(eds, f"{settings}{eds}        service_name: {service_name}\n"))
+    config.write_text(config.read_text().replace(eds, f"{settings}{eds}        service_name: {service_name}\n"))
     with programs.running(directory, *command):
         yield place.port
 

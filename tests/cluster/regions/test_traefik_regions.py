@@ -5,12 +5,13 @@ import time
 
 import pytest
 
-from jepsen_lite.cluster import HOST, Cluster, free_ports
+from jepsen_lite.cluster import HOST, free_ports
 from jepsen_lite.regions import link
 from jepsen_lite.waiting import eventually
 from tests.cluster.calls import checked
 from tests.support.backends import METADATA, backend, through
 from tests.support.programs import CONSUL_PAGE, Place, _traefik, require_programs, running
+from tests.support.standard_cluster import StandardCluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -19,7 +20,9 @@ def test_traefik_follows_a_replacement_through_failover_and_in_a_datacenter(tmp_
     require_programs()
     with contextlib.ExitStack() as stack:
         eu, us = (
-            stack.enter_context(checked(Cluster(tmp_path / name, size=1, arguments=["--region", name, "--consul"])))
+            stack.enter_context(
+                checked(StandardCluster(tmp_path / name, size=1, arguments=["--region", name, "--consul"]))
+            )
             for name in ("eu", "us")
         )
         steady, failing, starting = (stack.enter_context(backend()) for _ in range(3))

@@ -28,6 +28,8 @@ from tests.support.grpc_callers import LANGUAGES
 
 HOSTS = {"n1": "127.0.0.11", "n2": "127.0.0.12", "n3": "127.0.0.13"}
 """Where the members serve xDS. They share a port, as they must behind one DNS name."""
+XDS_BOOTSTRAP = "artemis xds-bootstrap --ca-file ca.pem --caller-token-file "
+"""How the command begins that the manual shows first."""
 TOLERANCE = 0.06
 """gRPC chooses among weights at random. A sample that misses by more is taken again."""
 ENVOY_LISTENER = """
@@ -52,6 +54,12 @@ ENVOY_RESOLVER = """
           "@type": type.googleapis.com/envoy.extensions.network.dns_resolver.cares.v3.CaresDnsResolverConfig
           resolvers: [{socket_address: {address: 127.0.0.1, port_value: PORT}}]
 """
+
+
+def without_tls(config):
+    """What the manual says to leave out of Envoy's recipe for a cluster without TLS and tokens."""
+    config = re.sub(r"(?m)^      transport_socket:\n(?:        .*\n)+", "", config)
+    return re.sub(r"(?m)^ +initial_metadata: .*\n", "", config)
 
 
 class XdsCluster(Cluster):
@@ -173,7 +181,7 @@ class Scenario:
         self.stack.callback(server.shutdown)
         return server.server_address[1]
 
-    def start_envoy(self, cluster, dns_port, edit=lambda config: config):
+    def start_envoy(self, cluster, dns_port, edit):
         """Envoy with the configuration of the manual, and a caller in front of it."""
         port, self._admin_port = free_ports(2)
         (config,) = programs.snippets("Envoy with xDS")
@@ -193,7 +201,7 @@ class Scenario:
         address = f"dns://{HOST}:{dns_port}/xds.example:{cluster.xds_port}"
         bootstrap = self.artemis(f"xds-bootstrap --address {address}")
         self.start_grpc_callers(bootstrap, languages=languages)
-        self.start_envoy(cluster, dns_port, lambda config: config + envoy_extra)
+        self.start_envoy(cluster, dns_port, lambda config: without_tls(config) + envoy_extra)
         return bootstrap
 
     def envoy_admin(self, path):

@@ -4,10 +4,10 @@ import contextlib
 import json
 import os
 import re
+import shutil
 import signal
 import socket
 import ssl
-import subprocess
 import sys
 import time
 from pathlib import Path
@@ -23,10 +23,11 @@ from jepsen_lite.regions import link
 from jepsen_lite.registry import REGION
 from jepsen_lite.waiting import eventually, until
 from tests.cluster.calls import checked
-from tests.cluster.xds.scenario import SeverableXdsCluster, metric, start_cluster
-from tests.support import programs
+from tests.cluster.xds.scenario import XDS_BOOTSTRAP, SeverableXdsCluster, metric, start_cluster
+from tests.support import programs, recipe_tokens
 from tests.support.grpc_callers import LANGUAGES
 from tests.support.identity import Provider
+from tests.support.standard_cluster import StandardCluster, java_options, with_ca_file
 from tests.support.xds import certificate_pem, key_pem
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -35,14 +36,7 @@ ENVOY_RUNTIME = """
 layered_runtime:
   layers: [{name: remote, rtds_layer: {name: remote, rtds_config: {ads: {}, initial_fetch_timeout: 1s}}}]
 """
-ENVOY_TLS = """
-      transport_socket:
-        name: tls
-        typed_config:
-          "@type": type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext
-          common_tls_context:
-            alpn_protocols: [h2]
-            validation_context: {trusted_ca: {filename: FOLDER/ca.pem}}
+ENVOY_CERTIFICATE = """\
             tls_certificates:
               - {certificate_chain: {filename: FOLDER/cert.pem}, private_key: {filename: FOLDER/key.pem}}
 """
@@ -253,10 +247,9 @@ def test_a_secure_cluster_serves_only_those_with_a_valid_certificate_and_token(s
 
     def with_credentials(config):
         """Envoy's certificate names no token, so it is the one in the metadata that admits it."""
-        metadata = f'initial_metadata: [{{key: authorization, value: "Bearer {token}"}}]'
-        config = config.replace("{cluster_name: artemis}}", f"{{cluster_name: artemis}}, {metadata}}}")
-        config = config.replace("xds.example", HOST)
-        return config.replace("STRICT_DNS\n", "STATIC" + ENVOY_TLS.replace("FOLDER", str(folder / "edge")))
+        certificate = ENVOY_CERTIFICATE.replace("FOLDER", str(folder / "edge"))
+        config = config.replace("common_tls_context:\n", f"common_tls_context:\n{certificate}")
+        return with_ca_file(config, folder / "ca.pem").replace("TOKEN", token).replace("xds.example", HOST)
 
     def expect_refusal(name, reason):
         """Expect that a new caller is refused, in each language that supports client certificates."""
@@ -267,12 +260,7 @@ def test_a_secure_cluster_serves_only_those_with_a_valid_certificate_and_token(s
     scenario.start_grpc_callers(bootstrap("billing"), languages=["python", "go"])
     (folder / "token").write_text(json.loads(scenario.artemis("token create shop --right read --json"))["token"])
     if "java" in languages:
-        store = folder / "truststore"
-        keytool = ["keytool", "-importcert", "-noprompt", "-file", folder / "ca.pem", "-keystore", store]
-        subprocess.run([*keytool, "-storepass", "changeit"], check=True, timeout=120)
-        scenario.environment["JAVA_TOOL_OPTIONS"] += (
-            f" -Djavax.net.ssl.trustStore={store} -Djavax.net.ssl.trustStorePassword=changeit"
-        )
+        scenario.environment["JAVA_TOOL_OPTIONS"] += " " + " ".join(java_options(folder / "ca.pem"))
     for language in languages:
         command = f"xds-bootstrap --language {language}"
         if language in ("python", "go"):
@@ -345,10 +333,19 @@ def served_certificate(port, folder):
 
 
 def test_the_server_and_the_caller_of_the_manual(scenario, monkeypatch):
-    cluster = start_cluster(scenario, monkeypatch, size=1)
-    server, caller = programs.snippets("gRPC")
-    server = server.replace("8081", str(cluster.addresses["n1"].http_port))
-    bootstrap = scenario.artemis("xds-bootstrap")
+    flags = [f"--xds-listen={HOST}:{free_ports(1)[0]}"]
+    cluster = scenario.stack.enter_context(
+        checked(StandardCluster(scenario.directory / "here", size=1, arguments=flags))
+    )
+    cluster.log_in(monkeypatch)
+    monkeypatch.chdir(scenario.directory)
+    Path("orders.token").write_text(
+        cluster.token("artemis token create orders --right register --exact-service orders")
+    )
+    shutil.copy(cluster.reader_token_file, "caller.token")
+    server, caller = map(cluster.adapt, programs.snippets("gRPC"))
+    command = cluster.adapt(recipe_tokens.command_line("integrations.md", XDS_BOOTSTRAP))
+    bootstrap = scenario.artemis(command.removeprefix("artemis ").removesuffix(" > xds.json"))
     calling = scenario.run("caller", [sys.executable, "-c", caller], bootstrap)
     serving = scenario.run("server", [sys.executable, "-c", server])
     until(lambda: calling.state == "dead", "the caller has ended")

@@ -233,7 +233,7 @@ def test_a_list_is_the_same_compressed_or_not() -> None:
 def test_the_addresses_on_the_page_are_served() -> None:
     api = Api(LoopbackCluster()["n1"])
     api.post("/api/registry/register", {"instances": [snake_instance("orders")]})
-    found = set(re.findall(r"http://127\.0\.0\.1:808\d(/[^\s,]*)", PAGE.read_text("utf-8")))
+    found = set(re.findall(r"https://10\.0\.0\.1:8443(/[^\s,]*)", PAGE.read_text("utf-8")))
     assert found
     for path in found:
         assert api.get("/eureka/apps" if path in ("/eureka", "/eureka/") else path).status_code in (200, 503), path

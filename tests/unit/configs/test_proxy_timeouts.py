@@ -33,7 +33,6 @@ ANY_CLIENT_S = max(
 LONGEST_WAIT_S = {
     ("docs/load-balancers.md", "haproxy"): ANY_CLIENT_S,
     ("docs/migration.md", "haproxy"): ANY_CLIENT_S,
-    ("docs/consul.md", "haproxy"): ANY_CLIENT_S,
     ("docs/console.md", "nginx"): ANY_CLIENT_S,  # it forwards the API too
     ("configs/oauth2-proxy.cfg", "oauth2-proxy"): CONSOLE_S,
 }
