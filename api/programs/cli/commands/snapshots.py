@@ -178,7 +178,6 @@ def restore_data_dir(file: str, config: Config, *, replace: bool = False, force:
             f' members have the same list: set peers = "{_peers(voters)}". To restore into other members, give all of'
             " them the same peers, and add --force",
             EXIT_USAGE,
-            TOKEN_ADVICE,
         )
     digest = backup.digest(found.registry)
     former_version = hold_for(found.registry.log_format)
