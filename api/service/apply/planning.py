@@ -174,6 +174,22 @@ class ObjectPlanner:
             return self._reads_all_services()
         return self.is_visible(ref) and self._teams.of(team) == team
 
+    def read_denial(self, ref: ObjectRef) -> PermissionDenied | None:
+        """Why the caller may not read a key or an object of a service, or None. The denial is logged."""
+        authorizer, principal = self._services.authorizer, self._principal
+        if ref.kind == "key":
+            text = authorizer.prefix_denial(principal, "read-keys", ref.name)
+        else:
+            text = authorizer.permission_denial(principal, "read", "plan anything but keys", None)
+        if text is not None:
+            return PermissionDenied(text)
+        try:
+            if ref.kind != "key":
+                authorizer.require_read(principal, ref.service_id)
+        except PermissionDenied as exc:
+            return exc
+        return None
+
     def may_read_all_teams(self) -> bool:
         keys = self._services.authorizer.visible_prefixes(self._principal, "read-keys")
         return self._reads_all_services() and "" in keys

@@ -178,8 +178,12 @@ class SetPlan:
 
     def _denial(self, ref: ObjectRef) -> PermissionDenied | None:
         """Why the caller may not plan this object, or None."""
-        if not self._is_preview or not self._planner.may_read(ref):
+        if not self._is_preview:
             return self._planner.denial(ref)
+        if not self._planner.may_read(ref):
+            # Name the least permission that would help, or people give pull requests a token that writes.
+            denial = None if ref.kind in ("team", *ACCESS_KINDS) else self._planner.read_denial(ref)
+            return denial or self._planner.denial(ref)
         if self.result.may_apply and (denial := self._planner.denial(ref, is_logged=False)):
             self.result.may_apply = False
             self.result.warnings.append(Problem("", f"this token could not apply the plan: {denial.message}"))

@@ -108,6 +108,8 @@ def test_a_reader_learns_nothing_of_other_objects(site, sections):
     write(TEAM, **sections)
     site.credentials = reader
     before = site.refused(PLAN, 4)
+    assert "operate" not in before
+    assert "a prefix in write_keys" not in before
     site.credentials = ADMIN
     site.run("apply -f team")
     site.credentials = reader
