@@ -12,6 +12,8 @@ def lost_values(old, new, path=""):
         old, new = ({check["CheckID"]: check for check in checks} for checks in (old, new))  # there may be more
     if path.endswith((".CreateIndex", ".ModifyIndex")) and isinstance(new, int) and new >= old:
         return  # the migration of a Consul node changes its instances
+    if "._service_maintenance:" in path and path.endswith(".Notes") and old == "":
+        return  # up to 0.10.0, the reason of a pull-out was stored, but not shown to Consul's clients
     if isinstance(old, dict) and isinstance(new, dict):
         for name in old.keys() - VOLATILE - (set() if path else {"revision"}):  # that of the whole cluster
             yield from lost_values(old[name], new.get(name), f"{path}.{name}")

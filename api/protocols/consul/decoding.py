@@ -69,10 +69,11 @@ def agent_service(body: object, settings: HttpSettings, warnings: WarningList) -
                 f"ID: is too long for the id of a check, or has control characters. That ends in {check_id[-17:]}."
             )
         name = check.text("Name") or f"Service '{service.name}' check"
-        if canonical(check.text("ServiceID")) not in ("", canonical(service.id)):
-            # Consul ignores the field, and would hide this service when a check that was meant for another fails.
-            rule = f"must be {shown(service.id)}, because a check belongs to the service that it is registered with"
-            raise bad_request(f"{check.path('ServiceID')}: {rule}")
+        if isinstance(named := check.peek("ServiceID"), str) and canonical(named) == canonical(service.id):
+            check.take("ServiceID")
+        # Consul ignores the field, and would hide this service when a check that was meant for another fails.
+        rule = f"must be {shown(service.id)}, because a check belongs to the service that it is registered with"
+        check.refuse(rule, "ServiceID")
         requests.append(_check(check, check_id, name, settings, removes=True))
     return service, requests
 
