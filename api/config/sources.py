@@ -7,7 +7,7 @@ import json
 import os
 import re
 import tomllib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -270,6 +270,8 @@ class ReloadResult(NamedTuple):
     """Why the certificate files were rejected, if they were."""
     warning: str | None = None
     """Why a setting does not achieve its purpose, or why one that was dropped stays in effect."""
+    staying: Sequence[tuple[str, str]] = ()
+    """Each dropped setting that stays in effect, with its sentence in ``warning``."""
 
 
 class LiveSettings:

@@ -94,7 +94,7 @@ class Reloader:
         if result.waiting:
             logger.warning("these changed settings need a restart: %s", ", ".join(result.waiting))
         warnings = filter(None, [self._warn_of_late_hold(), *staying.values()])
-        return result._replace(warning=". ".join(warnings) or None)
+        return result._replace(warning=". ".join(warnings) or None, staying=tuple(staying.items()))
 
     def _warn_of_late_hold(self) -> str | None:
         """Log and return a warning if this node's data has a newer format than ``upgrade_hold`` allows."""

@@ -123,6 +123,8 @@ class NodeRoutes:
         fields = reloaded._asdict()
         if reloaded.warning is None:
             del fields["warning"]
+        if not reloaded.staying:
+            del fields["staying"]
         request.audit_fields = fields.copy
         return respond(self._deps.node, request, fields, "stale")
 

@@ -119,6 +119,7 @@ def reload(all_members: bool) -> None:
     elif skipped:
         named = ", ".join(f"{node_id} at {url}" for node_id, url in skipped.items())
         warn(f"Not reloaded: {named}. To reload every member, add --all.")
+    _warn_of(outcomes)
     if len(outcomes) == 1 and not all_members:
         _report_one(outcomes[urls[0]])
     else:
@@ -152,9 +153,20 @@ def _reload(url: str) -> _Outcome:
             reply = client.request("/api/status/reload", body={})
     except ArtemisError as exc:
         return _Outcome(None, None, to_command_error(exc))
-    if warning := reply.content.get("warning"):
-        warn(printable(f"{url}: {warning}"))
     return _Outcome(reply.node, reply.content, _certificate_error(reply.content))
+
+
+def _warn_of(outcomes: Mapping[str, _Outcome]) -> None:
+    """Print the warnings of the nodes, except those about a dropped setting that a later node has reset."""
+    responses = [(url, each.response) for url, each in outcomes.items() if each.response is not None]
+    for position, (url, response) in enumerate(responses):
+        changed_later = {key for _, later in responses[position + 1 :] for key in later["changed"]}
+        warning = response.get("warning", "")
+        for key, sentence in response.get("staying", ()):
+            if key in changed_later:
+                warning = warning.replace(f". {sentence}", "").removeprefix(sentence).removeprefix(". ")
+        if warning:
+            warn(printable(f"{url}: {warning}"))
 
 
 def _report_one(outcome: _Outcome) -> None:

@@ -247,6 +247,8 @@ def move(node_id: str, address: str, directory: Path | None, client_port: int | 
         step = f"start {node_id} at {address}" if files is None else f"install {files.path / node_id} at {address}"
         raise CommandError(f"the move is not committed yet: {step}, and then repeat the command", EXIT_UNKNOWN) from exc
     show({"id": node_id, "address": address}, [f"{node_id} is at {address}"])
+    if files is not None:
+        hint(f"Copy {files.path / node_id} to its machine, and install it again.")
 
 
 @member.command(short_help="Install a member's directory under systemd.")

@@ -136,6 +136,7 @@ def test_a_dropped_setting_stays_while_another_member_sets_it_or_is_down(tmp_pat
         else:
             result = await reloaders[0].reload()
             assert result.warning == "protection = false stays in effect, because n2 sets false, n3 sets false"
+            assert result.staying == (("protection", result.warning),)
             shown = reloaders[0].deployment.properties_in_effect(stored_settings(nodes[0].registry))
             assert (result.changed, shown["protection"]) == ([], "false")
             if case == "one is down":

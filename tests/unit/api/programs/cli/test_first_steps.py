@@ -170,6 +170,23 @@ def test_a_reload_names_the_members_that_it_skips_and_reaches_them_with_all(arte
     assert (artemis("config reload --server b:1 --all").code, artemis("config reload --server b:1").code) == (4, 4)
 
 
+@pytest.mark.parametrize("is_reset", [False, True])
+def test_a_reload_omits_a_warning_that_a_later_node_has_outdated(artemis, monkeypatch, is_reset):
+    def handle(request):
+        found = {"changed": ["protection"] * is_reset, "waiting": [], "certificates": False, "error": None}
+        if request.url.host == "a":
+            found |= {"changed": [], "warning": "too late. it stays", "staying": [["protection", "it stays"]]}
+        return httpx.Response(200, json={"response_status": {"status": "success"}, **found})
+
+    def connect(urls, attempts):
+        return ArtemisClient(urls, transport=httpx.MockTransport(handle), policy=RetryPolicy(attempts_max=attempts))
+
+    monkeypatch.setattr("artemis.api.programs.cli.commands.config.connect", connect)
+    monkeypatch.setattr("artemis.api.programs.cli.commands.config.fetch_reports", lambda _: ({}, {}))
+    expected = "too late" if is_reset else "too late. it stays"
+    assert artemis("config reload --server a:1,b:1").err == f"warning: http://a:1: {expected}\n"
+
+
 @pytest.mark.usefixtures("reloads")
 def test_a_reload_goes_to_each_server_and_reports_each(artemis, monkeypatch):
     monkeypatch.setenv("ARTEMIS_SERVERS", "a:1,b:1,c:1")
