@@ -87,7 +87,7 @@ class ApplyResult(Struct, kw_only=True):
     cluster: str | None = None
     """The name of the cluster, if the request has named one. It shows that the node has compared them."""
     more: bool = False
-    """The transaction was full. Repeat the request."""
+    """The apply is not finished, usually because the transaction was full. Repeat the request."""
     replayed: bool = False
     """Whether an earlier attempt with this request id was applied. ``changes`` then lists only the remaining
     changes."""

@@ -12,7 +12,7 @@ import shutil
 import stat
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
@@ -63,14 +63,24 @@ def _print(result: Mapping[str, object], text: str) -> None:
     click.echo(json.dumps(result, ensure_ascii=False) if options().json else text)
 
 
+def _is_replaceable(status: os.stat_result) -> bool:
+    """False for a device, and for a job's log, which ``/dev/stdout`` may lead to."""
+    for descriptor in (1, 2):
+        with suppress(OSError):  # it is closed
+            if os.path.samestat(status, os.fstat(descriptor)):
+                return False
+    return stat.S_ISREG(status.st_mode)
+
+
 class _TemporaryFile:
     """The file that will replace ``target``, with the owner and mode of that. The constructor raises ``OSError``."""
 
     def __init__(self, name: str, target: Path) -> None:
         self._name = name
         self._target = target
-        if os.path.exists(name) and not stat.S_ISREG(os.stat(name).st_mode):
-            raise CommandError(f"--output {name}: must be a regular file; nothing was changed", EXIT_USAGE)
+        if os.path.exists(name) and not _is_replaceable(os.stat(name)):
+            problem = "must be a regular file that the command does not print to; - is standard output"
+            raise CommandError(f"--output {name}: {problem}; nothing was changed", EXIT_USAGE)
         descriptor, path = tempfile.mkstemp(dir=target.parent, prefix=".artemis-")  # with mode 600
         self._stream: BinaryIO = open(descriptor, "wb", buffering=0)  # noqa: SIM115 (``discard`` closes it)
         self._path = Path(path)

@@ -161,6 +161,9 @@ class CreatedToken(Struct):
 class UpdatedToken(Struct):
     before: AccessToken
     after: AccessToken
+    set: Annotated[
+        str | UnsetType, Meta(description="The set of `artemis apply` that owns the token. Its next apply prevails.")
+    ] = UNSET
 
 
 class RotatedToken(Struct):
@@ -251,7 +254,8 @@ async def update(deps: Dependencies, request: DialectRequest) -> ApiResponse:
         force=body.force,
         literal=allows_literals(body.literal, body.force),
     )
-    return respond(deps.node, request, to_fields(UpdatedToken(_describe(deps, before), _describe(deps, after))))
+    updated = UpdatedToken(_describe(deps, before), _describe(deps, after), deps.layer.tokens.set_of(body.id) or UNSET)
+    return respond(deps.node, request, to_fields(updated))
 
 
 async def rotate(deps: Dependencies, request: DialectRequest) -> ApiResponse:

@@ -130,6 +130,8 @@ class AccessPlanner:
             raise InvalidInput("issuer", f"there is no issuer {shown(wanted.issuer)}, in the cluster or in the files")
         if stored is not None:
             _require_stated(definition, stored, wanted)
+        if wanted.ends_at_ms is not None and wanted.ends_at_ms <= self._now_ms:
+            warnings.append("its ends_at has passed, so its clients are refused")
         if not self._force:
             self._require_harmless(stored, wanted)
         if wanted.digest and (stored is None or stored.digest != wanted.digest):
@@ -179,8 +181,11 @@ class AccessPlanner:
             if not self._force:
                 raise InvalidInput("secret", f"{cause}; put a new one there, or use --force if that was a mistake")
             return [f"{cause}, and is valid again"]
-        if holder is not None and holder.right != "export":
-            _require_stated(definition, holder.extended(), wanted)  # a new name must not widen the access either
+        if holder is None or holder.right == "export":
+            return []
+        _require_stated(definition, holder.extended(), wanted)  # a new name must not widen the access either
+        if any(each.ends_at_ms > self._now_ms for each in holder.extended().former_secrets):
+            return [f"this ends the earlier secrets of token {holder.id} at once"]
         return []
 
     def _source_of(self, token: ExtendedToken) -> str:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from artemis.api.common.apply.definitions import OBJECTS_MAX, SECTIONS
-from artemis.api.common.apply.messages import ApplyRequest, ApplyResult, KeyDeletion
+from artemis.api.common.apply.messages import ApplyRequest, ApplyResult, KeyDeletion, Problem
 from artemis.api.service.access.guard import DENIALS
 from artemis.api.service.access.principal import ClientCredentials
 from artemis.api.service.apply.access import AccessPlanner, audit_line
@@ -81,7 +81,12 @@ class ApplyService:
         if is_replay:
             if result.problems:
                 raise Unavailable("an earlier attempt was applied, and the cluster has changed since", definite=False)
-            result.replayed, result.more = True, bool(plan.operations)
+            result.replayed, result.more = True, bool(plan.operations or result.spared)
+        elif result.spared and not (request.dry_run or result.problems or plan.operations):
+            text = f"the prune is incomplete: {', '.join(result.spared)} must be pruned with another token"
+            result.problems.append(Problem("", text))
+        if result.problems and not caller.is_preview:  # the dry run that begins an apply is all there is of it
+            call.describe = lambda: {"set": request.set, "by": request.by, "dry_run": False}
         if is_replay or request.dry_run or result.problems or not plan.operations:
             return result
 
@@ -96,7 +101,8 @@ class ApplyService:
                 result.key_deletion = KeyDeletion(step.revision, self._services.keys.undoable(step.revision))
         for change in changes:
             change.applied = True
-        result.more = len(batch) < len(plan.operations)
+        # A prune that has spared something fails in a last request, because a failed one must change nothing.
+        result.more = len(batch) < len(plan.operations) or bool(result.spared)
         return result
 
     def _access_planner(

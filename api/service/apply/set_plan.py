@@ -125,7 +125,9 @@ class SetPlan:
             self._sort()
             await self._check_quotas()
         self.result.succeeded = not self.result.problems and not self.result.spared
-        if not self.result.problems:
+        if self.result.problems:
+            self.result.spared = []
+        else:
             self.result.changes = [each.change for each in self.operations if each.change is not None]
 
     async def _define(self, definition: Definition, path: str) -> None:

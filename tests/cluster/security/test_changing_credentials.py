@@ -191,7 +191,7 @@ def test_a_watch_ends_with_its_jwt(cluster, artemis):
 def test_the_commands_say_what_they_did(artemis, tmp_path):
     team, keys = tmp_path / "team", tmp_path / "keys.json"
     team.write_text(artemis("token create team --right operate --service a* --write-keys team/ --days 30").out)
-    assert "no longer has --service a." in artemis("token update team --service b* --exact-service pay").err
+    assert "no longer has --service a." in artemis("token update team --service b* --exact-service pay --force").err
     assert "needs a unit" in artemis("token rotate team --overlap 24", 2).err
     assert "still expires" in artemis("token rotate team").err
     artemis("token update team --unset days --unset service")

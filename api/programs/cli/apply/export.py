@@ -6,13 +6,14 @@ where that is unambiguous. ``apply`` accepts the generated name too.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import msgspec
 
 from artemis.api.common.apply.definitions import Definition, Key, PermanentInstance, Token
-from artemis.api.common.apply.references import key_reference, url_reference
+from artemis.api.common.apply.references import generated_variable, key_reference, url_reference
 from artemis.api.common.text import counted
 from artemis.api.programs.cli.output import CommandError
 from artemis.checks.definitions import INSTANCE_CHECKS_MAX
@@ -45,12 +46,22 @@ class Export:
         _restore_originals(self._sections, self._hidden, with_values=with_values)
         if "tokens" in self._sections:
             self._sections["tokens"] = list(map(_with_limits_stated, self._sections["tokens"]))
+            _separate_variables(self._sections["tokens"])
         return self._sections
 
 
 def _with_limits_stated(token: Row) -> Row:
     row: Row = msgspec.to_builtins(msgspec.convert(token, Token).with_limits_stated())
     return row
+
+
+def _separate_variables(tokens: Sequence[Row]) -> None:
+    """Generate names for the secrets of tokens that different sets have read from variables with one name."""
+    with_secret = [token for token in tokens if "secret" in token]
+    uses = Counter(token["secret"]["env"] for token in with_secret)
+    for token in with_secret:
+        if uses[token["secret"]["env"]] > 1:
+            token["secret"] = {"env": generated_variable("TOKEN", token["name"]).env}
 
 
 def _restore_originals(sections: Mapping[str, list[Row]], hidden: Sequence[Row], *, with_values: bool) -> None:

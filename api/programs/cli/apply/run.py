@@ -132,9 +132,9 @@ class Run:
             if not result.more:
                 self._bar.close()
                 self._report(first, self._done)
-                if result.spared:
-                    message = f"the prune is incomplete: {', '.join(result.spared)} must be pruned with another token"
-                    raise CommandError(f"{message}; all other changes were made", EXIT_USAGE, "not-pruned")
+                if result.problems:
+                    message = f"{result.problems[0].message}; all other changes were made"
+                    raise CommandError(message, EXIT_USAGE, "not-pruned")
                 return 0
             stalled_rounds += len(pending) >= fewest_pending
             fewest_pending = min(fewest_pending, len(pending))
@@ -225,7 +225,7 @@ class Run:
         if cluster is not None and dry_run and result.cluster != cluster.value:
             message = "the node has not checked it; it may run an older version, or a proxy may drop x-artemis-cluster"
             fail_with([cluster.source.error("", message)])
-        if result.problems:
+        if result.problems and not result.spared:
             errors = [self._files.locate(whole_path(problem.path), problem.message) for problem in result.problems]
             is_forbidden = all(problem.forbidden for problem in result.problems)
             fail_with(errors, EXIT_FORBIDDEN if is_forbidden else EXIT_USAGE, self._progress())

@@ -223,6 +223,8 @@ def update(name: str, unset: tuple[str, ...], add: bool, force: bool, **options:
     had_limit, has_limit = (each["services"] or "exact_services" in each for each in (before, after))
     if had_limit and not has_limit and after["right"] not in ("none", "read"):
         warn("The token may now change all services.")
+    if "set" in result:
+        warn(f"The set {result['set']} defines this token. Change its files too, or their next apply undoes this.")
 
 
 @token.command()

@@ -36,6 +36,7 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.writes.commit import commit, existed, optimistic, update
 from artemis.api.service.writes.retries import earlier_result, idempotency_key
 from artemis.api.service.writes.token_creation import create_token
+from artemis.apply.ownership import ObjectRef, Ownership
 from artemis.deduplication import RequestId
 from artemis.errors import InvalidInput
 from artemis.model import canonical
@@ -79,6 +80,10 @@ class TokenService:
     def all(self) -> list[Token]:
         """The tokens in the applied state."""
         return list(self._node.registry.tokens)
+
+    def set_of(self, token_id: str) -> str | None:
+        """The set of ``artemis apply`` that owns a token."""
+        return self._node.registry.part(Ownership).owners.get(ObjectRef("token", name=token_id))
 
     def expiries(self) -> list[tuple[int, str]]:
         """The expiry and the name of each token in use, the earliest first.

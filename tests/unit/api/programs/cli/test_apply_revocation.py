@@ -201,9 +201,32 @@ def test_a_prune_that_spares_its_own_token_makes_the_other_changes_and_fails(sit
     assert [site.whoami(SECRETS[name]) for name in "BC"] == [["cart"], ["boss"]]
     assert "token boss is not pruned" in site.run(PRUNE + " --dry-run", 1)
     site.run(PRUNE, 2)
+    body = {"set": "access", "objects": {"tokens": [ORDERS, CART]}, "prune": True}
+    result = site.api.send("POST", "/api/apply", body=body, headers=site.credentials).json()["result"]
+    assert "the prune is incomplete" in result["problems"][0]["message"]
     site.credentials = ADMIN
     site.run(PRUNE)
     assert site.whoami(SECRETS["C"]) is None
+
+
+def test_changes_that_lock_clients_out_are_announced(site, monkeypatch):
+    site.define(ORDERS | {"ends_at": "2020-01-01T00:00:00Z"})
+    assert "its ends_at has passed" in site.run(PRUNE)
+    assert "The set access defines this token" in site.run("token update orders --days 30")
+    monkeypatch.setenv("A", site.post("tokens/rotate", id="orders")["token"])
+    site.define(ORDERS | {"name": "renamed", "ends_at": "never"})
+    assert "ends the earlier secrets of token orders" in site.run(PRUNE)
+
+
+def test_an_export_separates_the_variables_of_different_sets(site, monkeypatch):
+    site.define(ORDERS)
+    site.run(PRUNE)
+    monkeypatch.setenv("A", SECRETS["B"])
+    write(Path("other"), tokens=[ORDERS | {"name": "cart"}])
+    site.run("apply -f other")
+    site.run("export all --with-access")
+    assert "2 adopted" in site.run("apply -f all --adopt")
+    assert [site.whoami(SECRETS[name]) for name in "AB"] == [["orders"], ["cart"]]
 
 
 def test_only_a_prune_of_all_of_several_tokens_needs_yes(site):

@@ -43,7 +43,7 @@ def test_an_existing_file_keeps_its_owner_its_mode_and_its_link(site):
 
 
 @pytest.mark.parametrize("command", ["token create a --right read", "token rotate orders", "region export us --all"])
-@pytest.mark.parametrize("output", ["missing/a", "pipe", "orders.token/a", ".", "''"])
+@pytest.mark.parametrize("output", ["missing/a", "pipe", "orders.token/a", ".", "''", "/dev/stdout"])
 def test_a_file_that_cannot_be_written_stops_the_request(site, command, output):
     site.run(CREATE)
     os.mkfifo("pipe")
