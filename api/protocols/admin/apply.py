@@ -23,14 +23,21 @@ from artemis.apply.ownership import ObjectRef
 _APPLY_CHANGES = replace(operations.APPLY, alternatives=("write-keys",))
 
 
+class _Mode(msgspec.Struct):
+    """The field that decides which permission a request needs. As on other routes, a denial precedes validation."""
+
+    dry_run: bool = False
+
+
 async def apply(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """Make the cluster match the named set of definitions in the request, or report every problem with them."""
     refusal = "If-Match, If-None-Match: must not be sent; an apply has no conditions"
     call = write_context(deps, request, if_conditional=refusal)
-    body = decode_body((await request.read_json(deps.settings.body_bytes_max, OBJECTS_MAX)).content, ApplyRequest)
-    is_preview = body.dry_run and WILL_APPLY_HEADER.encode() not in request.raw_headers
+    content = (await request.read_json(deps.settings.body_bytes_max, OBJECTS_MAX)).content
+    is_preview = decode_body(content, _Mode).dry_run and WILL_APPLY_HEADER.encode() not in request.raw_headers
     if not is_preview:
         authorize(deps.layer.guard, request.scope, _APPLY_CHANGES)
+    body = decode_body(content, ApplyRequest)
     by = deps.layer.traffic.author(call, body.by, body.reason or f"apply of the set {body.set}", "apply")
     result = await deps.layer.apply.apply(call, body, Caller(by, credentials_of(request.scope), is_preview))
     if (cluster := request.summary.cluster) is not None:

@@ -84,7 +84,7 @@ class Reader:
 
     def follow(self, block):
         for line in block.replace("\\\n", "").splitlines():
-            if "$(" in line or " >" in line:
+            if "<(" in line or " >" in line:
                 self.commands += 1
                 subprocess.run(["bash", "-ec", SSH + line], check=True, timeout=READY_S)
                 continue
