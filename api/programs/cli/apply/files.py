@@ -229,7 +229,7 @@ class FileSet:
             return
         if not text.strip():
             self.blank.append(file)
-        documents, errors = self._parsed.pop(file, None) or given.parse(text, self._budget)
+        documents, errors = self._parsed.pop(file) if file in self._parsed else given.parse(text, self._budget)
         self.errors += [FileError(file, each.line, _field_name(each.path), each.message) for each in errors]
         documents = list(map(_without_extensions, documents))
         defined_before, named_before = len(self.sources), len(self.names)
