@@ -10,6 +10,7 @@ from typing import get_args
 import pytest
 
 from artemis import formats, snapshot
+from artemis.access import tokens
 from artemis.apply import ownership
 from artemis.catalog import tombstones
 from artemis.catalog.commands import Register
@@ -39,6 +40,7 @@ LOWERED = (
     (management, "SIZE_BYTES_MAX", 32_000),
     (retention, "EXPENDABLE_BYTES_MAX", 8_000),
     (tombstones, "ROWS_MAX", 20),
+    (tokens, "REVOKED_MAX", 20),
     (key_tombstones, "TOMBSTONES_MAX", 20),
     (gaps, "GAPS_MAX", 64),
     (queues, "_STALE_ITEMS_MAX", 8),
