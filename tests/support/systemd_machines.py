@@ -134,6 +134,10 @@ class Network(ExitStack):
         # As on Debian and Ubuntu, the machine's own name has a loopback address.
         others = [f"{NETWORK}.{number} {other}" for other, number in NUMBERS.items() if other != name]
         (machine.root / "etc/hosts").write_text("\n".join(["127.0.0.1 localhost", f"127.0.1.1 {name}", *others, ""]))
+        # A Python from pyenv looks for its library where it was built, and would load that of the system instead.
+        machine.run("mkdir /var/libpython; echo /var/libpython >/etc/ld.so.conf")
+        machine.run("find /opt/python/lib -maxdepth 1 -name 'libpython3.*.so.*' -exec cp {} /var/libpython ';'")
+        machine.run("ldconfig -X")
         return machine
 
     def _install_artemis(self) -> None:

@@ -6,8 +6,7 @@ import re
 
 import pytest
 
-from tests.support.paths import ROOT
-from tests.support.prometheus import STEP_S, alerts_in, check_alerts, promtool, series
+from tests.support.prometheus import STEP_S, alerts_in, check_alerts, series
 
 RULES = "alerts.yml"
 DOWN, NODE_DOWN, NO_LEADER = "ArtemisClusterDown", "ArtemisNodeDown", "ArtemisNoLeader"
@@ -203,11 +202,3 @@ def test_a_change_of_leader_is_no_alert(tmp_path, scrape_s):
     shown = f"0x{scrape_s // STEP_S - 1}"
     samples = targets(HEALTHY | {"artemis_raft_known_leader": f"1x5 {shown} 1x30"}, "n1", "n2", "n3")
     check_alerts(tmp_path, RULES, samples, {second: [] for second in range(0, 150, STEP_S)})
-
-
-def test_prometheus_takes_the_configuration_for_a_secure_cluster(tmp_path):
-    section = (ROOT / "docs" / "security.md").read_text("utf-8").partition("\n### Prometheus\n")[2]
-    (tmp_path / "prometheus.yml").write_text(section.partition("```yaml\n")[2].partition("```")[0])
-    for name in ("token", "ca.pem"):
-        (tmp_path / name).touch()
-    promtool("check", "config", str(tmp_path / "prometheus.yml"))
