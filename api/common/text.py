@@ -121,3 +121,10 @@ def event_address(event: Mapping[str, Any]) -> str | None:
     if ip and port:
         ip = f"{ip}:{port}" if ip.startswith("[") else f"{url_host(ip)}:{port}"
     return " ".join(filter(None, (ip, url))) or None
+
+
+def some_of(names: Iterable[str], count_max: int = 3) -> str:
+    """List the first few distinct names for a message, with an ellipsis if there are more."""
+    distinct = list(dict.fromkeys(names))
+    text = ", ".join(map(shown, distinct[:count_max]))
+    return f"{text}, …" if len(distinct) > count_max else text

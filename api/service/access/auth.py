@@ -24,7 +24,7 @@ from artemis.access.scopes import ServiceScope
 from artemis.access.tokens import Permission, PrefixPermission, Token, TokenPermission
 from artemis.api.common.access.jwt_format import is_jwt
 from artemis.api.common.errors import PermissionDenied, Unauthenticated
-from artemis.api.common.text import shown
+from artemis.api.common.text import shown, some_of
 from artemis.api.config.settings import AccessSettings
 from artemis.api.service.access.audit import Audit
 from artemis.api.service.access.authenticator import Authenticator, digest_of
@@ -40,7 +40,6 @@ LINES_MAX: Final = 10_000
 LINES_OF_ADDRESS_MAX: Final = 100
 """Maximum number of denials logged per hour for one address, so that a noisy client cannot crowd out the others."""
 RESOURCE_CHARACTERS_MAX: Final = 200
-SHOWN_PREFIXES_MAX: Final = 3
 
 RequiredPermission = TokenPermission | PrefixPermission
 _PREFIX_FIELDS: Final[Mapping[str, str]] = {
@@ -327,7 +326,7 @@ class Authorizer:
                 return None
         text = f"{principal.name} may not use {shown(name)}: that requires {_requirement(permission)} that covers it"
         if granted := _granted(principal, permission):
-            text += f"; it has {_some_of(granted)}"
+            text += f"; it has {some_of(granted)}"
         return self._deny(principal, text)
 
     def may_watch_from(self, principal: Principal | None, name: str, revision: int) -> bool:
@@ -377,9 +376,9 @@ class Authorizer:
         """Log a denial, and raise it unless the mode only warns."""
         parts = []
         if limit.exact:
-            parts.append(_some_of(limit.exact))
+            parts.append(some_of(limit.exact))
         if limit.prefixes:
-            parts.append(f"services that start with {_some_of(limit.prefixes)}")
+            parts.append(f"services that start with {some_of(limit.prefixes)}")
         text = f"{principal.name} may not {action}: it is limited to {' and '.join(parts)}"
         if self._deny(principal, text, "service"):
             raise PermissionDenied(text)
@@ -414,12 +413,6 @@ class Authorizer:
                 if principal is not None and principal.subject is not None:
                     fields["subject"] = principal.subject.name
                 self.audit.write("access", "refused" if refused else "warned", fields)
-
-
-def _some_of(names: Sequence[str]) -> str:
-    distinct = list(dict.fromkeys(names))
-    text = ", ".join(map(shown, distinct[:SHOWN_PREFIXES_MAX]))
-    return f"{text}, …" if len(distinct) > SHOWN_PREFIXES_MAX else text
 
 
 def _requirement(permission: RequiredPermission) -> str:

@@ -62,7 +62,7 @@ class AccessReview:
         return {_clients_of(token): token for token in self.tokens.values()}
 
     def spared(self, undefined: Collection[ObjectRef]) -> set[ObjectRef]:
-        """Those of the objects to prune without which the caller would be no admin. Raises ``Rejected``."""
+        """The tokens and issuers in ``undefined`` that the caller needs to remain an admin. Raises ``Rejected``."""
         pruned_issuers = {
             name for name in self._registry.issuers.by_name if ObjectRef("issuer", name=name) in undefined
         }

@@ -155,8 +155,8 @@ class ObjectPlanner:
                 if not self._is_admin:
                     self.was_denied_admin |= is_logged
                     text = f"changing the {ref.kind} {shown(ref.name)} requires the admin permission"
-            elif text := authorizer.permission_denial(principal, "operate", "apply anything but keys", None):
-                pass
+            elif denial := authorizer.permission_denial(principal, "operate", "apply anything but keys", None):
+                text = denial
             elif ref.kind == "failover" and ref.service_id == ALL_SERVICES:
                 authorizer.require_all_services(principal, "set the failover policy *")
             else:
@@ -179,13 +179,11 @@ class ObjectPlanner:
         authorizer, principal = self._services.authorizer, self._principal
         if ref.kind == "key":
             text = authorizer.prefix_denial(principal, "read-keys", ref.name)
-        else:
-            text = authorizer.permission_denial(principal, "read", "plan anything but keys", None)
-        if text is not None:
+            return None if text is None else PermissionDenied(text)
+        if text := authorizer.permission_denial(principal, "read", "plan anything but keys", None):
             return PermissionDenied(text)
         try:
-            if ref.kind != "key":
-                authorizer.require_read(principal, ref.service_id)
+            authorizer.require_read(principal, ref.service_id)
         except PermissionDenied as exc:
             return exc
         return None

@@ -222,6 +222,7 @@ class Run:
             raise self._failure(CommandError("interrupted", exit_code, "interrupted")) from None
         self._revision = reply.revision
         result = msgspec.convert(reply.content["result"], ApplyResult)
+        # A header that nobody has checked must not pass for a match.
         if cluster is not None and dry_run and result.cluster != cluster.value:
             message = "the node has not checked it; it may run an older version, or a proxy may drop x-artemis-cluster"
             fail_with([cluster.source.error("", message)])

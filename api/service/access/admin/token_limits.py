@@ -12,10 +12,9 @@ from typing import Final, Literal, NamedTuple
 from artemis.access.tokens import ExtendedToken
 from artemis.api.common.access.validation import PREFIX_FIELDS, READERS, TOKEN_LISTS, WRITERS
 from artemis.api.common.errors import overridable
-from artemis.api.common.text import shown
+from artemis.api.common.text import some_of
 
 Limit = Literal["services", "read_services", "ends_at"]
-_SHOWN_MAX: Final = 3
 
 EFFECTS: Final[dict[Limit, str]] = {
     "services": "could change all services",
@@ -88,7 +87,7 @@ def require_no_replaced_list(before: ExtendedToken, after: ExtendedToken) -> Non
         lost = _grant(after, field).lacks(field, getattr(before, field))
         if gained and lost:
             cause = (
-                f"token {before.id} would gain {_some_of(gained)} in {field}, but lose {_some_of(lost)}; repeat what it"
+                f"token {before.id} would gain {some_of(gained)} in {field}, but lose {some_of(lost)}; repeat what it"
                 " is to keep, or add to the list with artemis token update --add"
             )
             raise overridable(cause, "replaces-list")
@@ -101,7 +100,3 @@ def extended_list(token: ExtendedToken, field: str, values: tuple[str, ...]) -> 
     if token.right != "admin" and _grant(token, field).is_unlimited:
         return stored
     return stored + values
-
-
-def _some_of(values: list[str]) -> str:
-    return ", ".join(map(shown, values[:_SHOWN_MAX])) + ", …" * (len(values) > _SHOWN_MAX)
