@@ -8,6 +8,7 @@ from typing import TypeVar, get_args, get_type_hints
 
 import msgspec
 
+from artemis.api.common.json_depth import decode_json
 from artemis.api.common.text import camel
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http.errors import bad_request
@@ -38,7 +39,7 @@ async def parse_body(
 def decode_body(content: bytes, schema: type[S]) -> S:
     """Decode a bounded JSON text strictly. Raises ``HTTPException`` (400), which names the invalid field."""
     try:
-        return msgspec.json.decode(content.removeprefix(BOM_UTF8), type=schema)
+        return decode_json(lambda text: msgspec.json.decode(text, type=schema), content.removeprefix(BOM_UTF8))
     except msgspec.ValidationError as exc:
         problem, _, path = str(exc).partition(" - at `$")
         where = path.strip("`.")
