@@ -3,6 +3,7 @@
 ``test_coverage.py`` checks that no command and no such size is missing here.
 """
 
+import re
 import shlex
 import shutil
 import sys
@@ -24,6 +25,8 @@ from tests.support.command_line import Done
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 FLAGS = ("--no-rate-limiting", "--no-protection")
+RETRY_NOTICE = re.compile(r".*the registry (does not respond; the client keeps trying|responds again after).*\n")
+"""On a busy machine an attempt may time out. The command says so, and still succeeds within its timeout."""
 
 
 class Aged(NamedTuple):
@@ -62,7 +65,7 @@ def run(aged, capsys, monkeypatch, tmp_path):
         capsys.readouterr()
         done = Done(tools.main(shlex.split(line)), *capsys.readouterr())
         assert done.code in codes, f"{line}: {done.err}"
-        return done
+        return done._replace(err=RETRY_NOTICE.sub("", done.err))
 
     return run
 
