@@ -355,6 +355,26 @@ def test_a_command_gets_each_batch_of_changes(artemis: Artemis, start: Start, se
     ]
 
 
+@pytest.mark.slow
+def test_a_failed_command_is_run_again_with_the_current_state(
+    artemis: Artemis, start: Start, service: str, tmp_path: Path
+) -> None:
+    seen, failures, broken = tmp_path / "seen", tmp_path / "failures", tmp_path / "broken"
+    for name in "ab":
+        assert artemis(f"register {service} {name} --port 80 --ip 10.0.0.7").code == 0
+    start("watch", service, "--exec", f"if [ -e {broken} ]; then echo >> {failures}; exit 1; fi; cat >> {seen}")
+    until(lambda: seen.exists() and seen.read_text())
+    broken.touch()
+    assert artemis(f"unregister {service} b").code == 0
+    until(lambda: failures.exists() and len(failures.read_text()) >= 2)
+    broken.unlink()
+    until(lambda: len(seen.read_text().splitlines()) == 2)
+    assert artemis(f"unregister {service} a").code == 0
+    until(lambda: len(seen.read_text().splitlines()) == 3)
+    _, state, change = map(json.loads, seen.read_text().splitlines())
+    assert ([each["instance_id"] for each in state["instances"]], change["change_type"]) == (["a"], "delete")
+
+
 def test_the_archive_has_the_state_of_each_member_and_no_secret(
     artemis: Artemis, cluster: Cluster, tmp_path: Path
 ) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +16,7 @@ from artemis.api.programs.cli.commands.completion import service_names
 from artemis.api.programs.cli.commands.services import address_of
 from artemis.api.programs.cli.options import CliCommand, not_blank, options, single_option
 from artemis.api.programs.cli.output import hint, printable, time_of
+from artemis.common.backoff import ExponentialBackoff
 from artemis.errors import Unavailable
 from artemis.model import canonical
 from artemis.traffic.weights import CANARY, NO_RULE
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
     from artemis.client import ArtemisClient, Instance, Service, WatchChanges, WatchState
 
 RETRY_S = 1.0
+POLL_S = 10.0
+RERUN_S_MIN, RERUN_S_MAX = 1.0, 60.0
+"""The delays before a failed command is run again."""
 
 JsonObject = Mapping[str, Any]
 _CHANGE_LABELS = {"new": "registered", "change": "changed", "delete": "removed"}
@@ -46,34 +50,89 @@ def watch(services: tuple[str, ...], since: int | None, command: str | None, rul
 
     With --since, print only the changes after that revision. The --exec command gets the lines that --json
     would print, for the instances that get requests: one is new when it gains a traffic share, and deleted when it
-    loses it.
+    loses it. If the command fails, it is run again with the current state, after 1 s and then up to a minute.
 
     Example: artemis watch orders --exec 'systemctl reload haproxy'
     """
-    from artemis.api.programs.cli.share_filter import ShareFilter
-    from artemis.client import WatchChanges, WatchInterrupted, WatchState
-
     if rule is None:
         rule = NO_RULE if command is None else CANARY
-    connected = False
     with connect() as client:
         warn_of_expiry(client)
-        shares = None if canonical(rule) == NO_RULE else ShareFilter(rule, partial(_lookup, client))
-        for event in client.watch(services or None, since=since, reloads=shares is not None):
+        _Watcher(client, services or None, rule, command).run(since)
+
+
+class _Watcher:
+    """Passes on the events of a watch, and begins again from the current state after the command has failed."""
+
+    def __init__(self, client: ArtemisClient, services: Sequence[str] | None, rule: str, command: str | None) -> None:
+        self._client = client
+        self._services = services
+        self._rule = rule
+        self._command = command
+        self._backoff = ExponentialBackoff(RERUN_S_MIN, RERUN_S_MAX)
+        self._has_connected = False
+
+    def run(self, since: int | None) -> None:
+        while (revision := self._follow(since)) is not None:
+            delay_s = self._backoff.next_delay_s()
+            hint(f"It will be run again with the current state within {delay_s:g} s.")
+            self._wait_for_change(revision, delay_s)
+            since = None
+
+    def _follow(self, since: int | None) -> int | None:
+        """Watch until the command fails, and return the revision at which it did. None if the watch has ended."""
+        from artemis.api.programs.cli.share_filter import ShareFilter
+        from artemis.client import WatchChanges, WatchInterrupted, WatchState
+
+        is_filtered = canonical(self._rule) != NO_RULE
+        shares = ShareFilter(self._rule, partial(_lookup, self._client)) if is_filtered else None
+        for event in self._client.watch(self._services, since=since, reloads=is_filtered):
+            succeeded = True
             match event:
                 case WatchState():
                     if event.because != "start":
                         hint("Some changes were missed. This is the current state:")
-                    _emit(*_format_state(event if shares is None else shares.state(event)), command)
+                    succeeded = self._emit(*_format_state(event if shares is None else shares.state(event)))
                 case WatchChanges():
                     batch = event if shares is None else shares.changes(event)
                     if batch.changes:
-                        _emit(*_format_changes(batch), command)
+                        succeeded = self._emit(*_format_changes(batch))
                 case WatchInterrupted(error=error):
-                    if not connected:
+                    if not self._has_connected:
                         raise error
                     hint(f"No node responds. The watch will resume from revision {event.revision}.")
-            connected = True
+            self._has_connected = True
+            if not succeeded:
+                return event.revision
+        return None
+
+    def _wait_for_change(self, revision: int, delay_s: float) -> None:
+        """Wait for ``delay_s``. A change ends the wait early, because the state may be what made the command fail."""
+        from artemis.client import WatchChanges
+
+        deadline = time.monotonic() + delay_s
+        time.sleep(RERUN_S_MIN)
+        while (left_s := deadline - time.monotonic()) > 0:
+            event = next(self._client.watch(self._services, since=revision, wait_s=min(left_s, POLL_S), reloads=True))
+            if not isinstance(event, WatchChanges) or event.changes:
+                return
+            revision = event.revision
+
+    def _emit(self, objects: list[JsonObject], lines: list[str]) -> bool:
+        """Run the command, or print. Returns whether that has succeeded."""
+        encoded = [json.dumps(each, ensure_ascii=False) for each in objects]
+        if self._command is not None:
+            text = "".join(f"{line}\n" for line in encoded)
+            if code := subprocess.run(self._command, shell=True, input=text.encode(), check=False).returncode:
+                hint(f"{self._command}: exited with code {code}")
+                return False
+            self._backoff.reset()
+        elif not options().quiet:
+            if options().json:
+                lines = encoded
+            for line in lines:
+                click.echo(line)
+        return True
 
 
 def _lookup(client: ArtemisClient, service_id: str) -> Service:
@@ -115,18 +174,3 @@ def _line(at_ms: int | None, revision: int, word: str, instance: Instance) -> st
     address = address_of(instance.to_dict()) or "-"
     names = f"{instance.service_id} {instance.instance_id} {address}"
     return printable(f"{time_of(at_ms) or '-':20} {revision:>8} {word:10} {names}")
-
-
-def _emit(objects: list[JsonObject], lines: list[str], command: str | None) -> None:
-    encoded = [json.dumps(each, ensure_ascii=False) for each in objects]
-    if command is not None:
-        result = subprocess.run(
-            command, shell=True, input="".join(f"{line}\n" for line in encoded).encode(), check=False
-        )
-        if result.returncode:
-            hint(f"{command}: exited with code {result.returncode}")
-    elif not options().quiet:
-        if options().json:
-            lines = encoded
-        for line in lines:
-            click.echo(line)
