@@ -97,9 +97,11 @@ COPIES_REWRITTEN: Final = 8
 # - ``Detach``: a lock holder can keep its lock after its instance unregisters;
 # - ``ExtendedToken``, and the issuers of JWTs;
 # - the versions of keys, with their undo and purge;
-# - the lost services, and their dismissal, also by unregistering the last instance;
+# - the dismissal of lost services, also by unregistering the last instance;
 # - ``ReportMissed``: the report of an overloaded member names its cause, and what is to be held.
 
+LOSSES: Final = 9
+"""The state records the lost services, and the lifetimes of services (``outages.losses``)."""
 EXPIRY_GRACE: Final = 9
 """An entry may carry a grace period, which delays the expiry of leases, sessions and TTL checks
 (``State.expiry_clock_ms``)."""
@@ -192,3 +194,13 @@ WHOLE_GROUPS: Final = 14
 """A pull-out can name a group in all zones (``Target``)."""
 REVOKED_SECRETS: Final = 14
 """The state remembers the hashes of the secrets that were revoked last (``Access.revoked``)."""
+SERVICE_AGES: Final = 14
+"""A loss or an interruption is reported for as long as its service had existed (``outages.retention``), and a lifetime
+outlasts the service's last instance (``outages.lifetimes``)."""
+EARLY_CRASHES: Final = 14
+"""The crash of an instance that does not serve yet, or is not registered yet, can interrupt its service
+(``Losses.on_crash_report``)."""
+OPERATOR_EVENTS: Final = 14
+"""Dismissals and forced releases of Consul locks (``ForceRelease``) are events of the history."""
+LATEST_REASONS: Final = 14
+"""A probe result can change why a check is failing or warning, without changing its verdict (``checks.verdicts``)."""

@@ -145,7 +145,7 @@ class CheckStatus(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid
     name: str | None
     verdict: Verdict
     at_ms: int
-    """Wall clock of the transition, in milliseconds since 1970."""
+    """Wall clock of the transition, in milliseconds since 1970. A later reason of the same verdict leaves it."""
     reason: str | None = None
     """Why the check is not passing: a ``ProbeReason``, or ``expired`` or ``reported`` for a TTL check."""
     code: int = 0

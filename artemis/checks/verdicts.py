@@ -5,6 +5,7 @@ result      state                                          becomes
 =========== ============================================== =====================================================
 fail        not ``failing``, no suspect                    the member is ``suspect``. No revision
 fail        another member is ``suspect``, or ``alone``    ``failing``, or ``held`` if protection applies
+fail        ``failing`` for another reason or code         the same, with that reason. So does ``warning`` by warn
 fail        ``held``, and the reason is silence            unchanged
 pass, warn  any                                            ``passing``, ``warning``. Another suspect is ``doubted``
 remove      ``failing`` for ``remove_after_ms``            the instance is removed, unless removal is suspended
@@ -115,6 +116,10 @@ class Verdicts:
     def apply_probe(self, check: Check, result: CheckResult, member: str, state: State, *, alone: bool) -> None:
         if result.kind == "remove":
             self._remove_if_due(check, result, state)
+        elif _has_other_reason(check, result) and state.log_format >= formats.LATEST_REASONS:
+            # The verdict keeps its time.
+            status = replace(check.status, reason=result.reason, code=result.code, seen_by=(member,))
+            self._transition(check, status, state)
         elif result.kind == "fail":
             self._suspect_or_confirm(check, result, member, state, alone=alone)
         else:
@@ -291,6 +296,13 @@ class Verdicts:
         if record is None:
             raise RuntimeError(f"check {check.id} has outlived its instance")
         return record
+
+
+def _has_other_reason(check: Check, result: CheckResult) -> bool:
+    """Whether a result only says that the check has its verdict for another reason now."""
+    if (check.verdict, result.kind) not in (("failing", "fail"), ("warning", "warn")) or check.suspect is not None:
+        return False
+    return result.reason is not None and (result.reason, result.code) != (check.status.reason, check.status.code)
 
 
 def _status(

@@ -19,6 +19,10 @@ from artemis.checks.commands import RESULTS_MAX, CheckResult, ResultKind
 from artemis.checks.definitions import SILENCE_REASONS
 from artemis.checks.table import Check
 
+REASON_PROBES_MIN, REASON_PROBES_MAX = 3, 96
+"""How many probes in a row must contradict the stored reason of a verdict before the new one is reported. The number
+doubles with each new reason, so that a server that answers at random causes few log entries."""
+
 
 class ClusterFacts(NamedTuple):
     """The cluster state that, together with a check, determines whether reporting a result would change anything."""
@@ -27,6 +31,8 @@ class ClusterFacts(NamedTuple):
     alone: bool
     """This member is the only voter."""
     removal_suspended: bool
+    updates_reasons: bool = True
+    """The log format lets a result change the reason of a verdict."""
 
 
 @dataclass(slots=True)
@@ -41,6 +47,11 @@ class Progress:
     """Consecutive results that agree with ``latest`` on whether the probe failed."""
     is_fresh: bool = False
     """Whether ``latest`` arrived after the check's last change of state, such as the start of a suspicion."""
+    is_first: bool = True
+    """Whether this member ranks first. Only that one reports new reasons, because the two may see different ones."""
+    contradictions: int = 0
+    """Consecutive results whose reason is not the stored one, or that repeat the same other code."""
+    contradictions_required: int = REASON_PROBES_MIN
 
 
 class Coordinator:
@@ -61,18 +72,25 @@ class Coordinator:
     def review(self, check_id: int, check: Check | None, probers: Sequence[str]) -> Assign | Release | None:
         """Take note of a check's state, or of its removal. Returns the instruction for the probing process, if any."""
         progress = self.assigned.get(check_id)
-        if check is None or self._node_id not in active_probers(check, probers):
+        active = [] if check is None else active_probers(check, probers)
+        if check is None or self._node_id not in active:
             self._to_consider.pop(check_id, None)
             return None if self.assigned.pop(check_id, None) is None else Release(check_id)
         if progress is None:
             target = self._resolve(check)
             if target is None:
                 return None
-            progress = self.assigned[check_id] = Progress(check, next(self._tokens), target)
+            progress = Progress(check, next(self._tokens), target, is_first=active[0] == self._node_id)
+            self.assigned[check_id] = progress
             return _assign(progress, immediately=check.verdict == "starting" or self._must_confirm(check))
-        former, progress.check = progress.check, check
+        former, progress.check, progress.is_first = progress.check, check, active[0] == self._node_id
         if former.step == check.step:
             return None
+        progress.contradictions = 0
+        if former.verdict != check.verdict:
+            progress.contradictions_required = REASON_PROBES_MIN
+        elif former.status != check.status:
+            progress.contradictions_required = min(2 * progress.contradictions_required, REASON_PROBES_MAX)
         if is_healthy(former) != is_healthy(check):
             # Discard earlier results: after another member saw a recovery, old failures would raise a new suspicion.
             progress.latest, progress.streak = None, 0
@@ -93,6 +111,7 @@ class Coordinator:
         if progress is None or progress.token != observation.token or result is None:
             return
         agrees = progress.latest is not None and (progress.latest.outcome == "fail") == (result.outcome == "fail")
+        progress.contradictions = _contradictions_after(progress, result)
         progress.latest, progress.streak, progress.is_fresh = result, progress.streak + 1 if agrees else 1, True
         self._to_consider[observation.check_id] = None
 
@@ -103,7 +122,9 @@ class Coordinator:
             del self._to_consider[check_id]
             progress = self.assigned[check_id]
             latest = progress.latest
-            if latest is not None and (kind := self._kind_to_report(progress, latest, facts)):
+            if latest is not None and (
+                kind := self._kind_to_report(progress, latest, facts) or _new_reason(progress, latest, facts)
+            ):
                 results.append(CheckResult(check_id, progress.check.step, kind, latest.reason, latest.code))
                 if len(results) == RESULTS_MAX:
                     break
@@ -135,6 +156,25 @@ class Coordinator:
             return "fail"
         warns_at = check.definition.warning_failures
         return "warn" if check.verdict == "passing" and warns_at is not None and progress.streak >= warns_at else None
+
+
+def _contradictions_after(progress: Progress, result: ProbeResult) -> int:
+    """Count a result towards a new reason. A status code that differs at every probe never gets that far."""
+    stored = progress.check.status
+    if result.outcome == "pass" or (result.reason, result.code) == (stored.reason, stored.code):
+        return 0
+    return progress.contradictions + 1 if result.reason != stored.reason or result == progress.latest else 1
+
+
+def _new_reason(progress: Progress, latest: ProbeResult, facts: ClusterFacts) -> ResultKind | None:
+    """The kind of result that replaces the reason of the check's verdict, if that is due."""
+    if progress.contradictions < progress.contradictions_required or progress.check.suspect is not None:
+        return None
+    if not (facts.updates_reasons and progress.is_first):
+        return None
+    if progress.check.verdict == "warning":
+        return "warn"
+    return "fail" if progress.check.verdict == "failing" and latest.outcome == "fail" else None
 
 
 def _reports_pass(progress: Progress, latest: ProbeResult) -> bool:

@@ -11,6 +11,7 @@ import math
 from collections import Counter
 from typing import NoReturn
 
+from artemis import formats
 from artemis.api.common.checks.targets import CheckTarget, resolve_target
 from artemis.api.jobs.checks.coordinator import ClusterFacts, Coordinator
 from artemis.api.jobs.checks.process import ProbingProcess
@@ -144,7 +145,8 @@ class CheckJob:
         if self._reporting is not None and not self._reporting.done():
             return
         registry, now = self._node.registry, asyncio.get_running_loop().time()
-        facts = ClusterFacts(registry.clock_ms, alone, registry.checks.removal_suspended)
+        updates_reasons = registry.log_format >= formats.LATEST_REASONS
+        facts = ClusterFacts(registry.clock_ms, alone, registry.checks.removal_suspended, updates_reasons)
         results = self._coordinator.take_results(facts)
         if results or now + TICK_S > self._reported_at + REPORT_S:
             suspects = [self._coordinator.assigned[result.id].check.suspect for result in results]

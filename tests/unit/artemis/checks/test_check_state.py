@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from artemis import snapshot
+from artemis import formats, snapshot
 from artemis.catalog.commands import Condition, Quota, Renew, SetQuota
 from artemis.checks import part, verdicts
 from artemis.checks.commands import CheckedRegistration, CheckResult, RegisterChecked, Report, SetChecks
@@ -154,8 +154,24 @@ def test_steady_results_draw_no_revision(replica):
     revision = replica.registry.revision
     replica.probe(A, "n1", "pass")
     replica.report(A, note="another text")
-    replica.fail(B, "timeout")
+    replica.fail(B)
     assert replica.registry.revision == revision
+
+
+@pytest.mark.parametrize("log_format", [formats.LATEST_REASONS - 1, formats.LATEST_REASONS])
+@pytest.mark.parametrize(("kind", "verdict"), [("fail", "failing"), ("warn", "warning")])
+def test_a_new_reason_keeps_the_verdict_and_its_times(log_format, kind, verdict):
+    replica = CheckedReplica(log_format=log_format)
+    replica.add(A, PASSING_TCP)
+    replica.probe(A, "n1", kind, "refused", alone=True)
+    before = replica.check(A)
+    replica.step(5_000)
+    replica.probe(A, "n2", kind, "status", code=404)
+    after = replica.check(A)
+    assert (after.verdict, after.since_ms, after.status.at_ms) == (verdict, before.since_ms, before.status.at_ms)
+    expected = ("status", 404, ("n2",)) if log_format >= formats.LATEST_REASONS else ("refused", 0, ("n1",))
+    assert (after.status.reason, after.status.code, after.status.seen_by) == expected
+    assert replica.registry.find(A.key).health.checks == (after.status,)
 
 
 def test_without_results_nothing_fails_and_nothing_is_removed(replica):
