@@ -7,6 +7,7 @@ from signal import SIGABRT, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM
 
 import pytest
 
+from jepsen_lite.cluster import free_ports
 from jepsen_lite.waiting import until
 from tests.support.ending_programs import Wrapped
 from tests.support.wrapped_programs import ARTEMIS, Terminal, pid_in
@@ -127,3 +128,43 @@ def test_a_program_that_a_deposed_primary_has_stopped_is_no_crash(run, outcome, 
     until(serving, equals=["a"])
     wrapped.exit(0)
     assert (wrapped.wait(), outcome()) == (0, ("", False))
+
+
+@pytest.mark.ci_sample(3)
+@pytest.mark.slow
+@MODES
+@pytest.mark.parametrize(("program", "code"), [(["sh", "-c", "exit 3"], 3), (["/no/such/program"], 127)], ids=str)
+def test_a_release_that_exits_before_it_listens_interrupts_a_stopped_service(
+    client, run, service, serving, mode, program, code
+):
+    def start_next(*options):
+        command = [ARTEMIS, "run", service, f"--port={free_ports(1)[0]}", "--ip=127.0.0.1", *options, "--", *program]
+        assert subprocess.run(command, check=False).returncode == code
+        return artemis("lost", "--interrupted", service).split().count(service)
+
+    previous = run()
+    assert (start_next("--instance=a"), serving()) == (0, ["a"])
+    previous.send(SIGTERM)
+    previous.wait()
+    assert start_next(*mode, "--no-crash-report") == 0
+    assert start_next(*mode) == 1
+    (outage,) = client.request("/api/outages", query={"service": service}).content["outages"]
+    assert not outage["orderly"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["never listens", "never passes"])
+def test_a_primary_that_is_not_ready_in_time_resigns(run, service, tmp_path, fault):
+    cause = f"--port={free_ports(1)[0]}" if fault == "never listens" else "--check=ttl=1m"
+    options = "--primary", "--ttl=1m", "--ip=127.0.0.1", cause, "--start-timeout=2s"
+    with ExitStack() as stack:
+        slow = Wrapped(stack, tmp_path, os.environ["ARTEMIS_SERVERS"], service, *options, name="slow")
+        first_pid = slow.pid
+        standby = run("--primary", "--start-timeout=1ms")  # without a port, its program is ready at once
+        assert slow.wrapper.poll() is None
+        with pytest.raises(ProcessLookupError):
+            os.kill(first_pid, 0)
+        last_pid = slow.pid
+        standby.exit(0)
+        until(lambda: slow.pid != last_pid, "the next term")
+    assert subprocess.run([ARTEMIS, "run", service, "--start-timeout=1s", "--", "true"], check=False).returncode == 2

@@ -6,6 +6,7 @@ passed on. A registry outage neither stops nor delays it, unless it runs as the 
 
 from __future__ import annotations
 
+import math
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -58,6 +59,13 @@ from artemis.model import Instance
     " minute; with wait-all, the instance stays the primary until all have ended. [default: wait if COMMAND succeeded]",
 )
 @click.option(
+    "--start-timeout",
+    metavar="TIME",
+    type=seconds,
+    help="With --primary: if COMMAND does not listen and pass its checks this long after the election, stop it and"
+    " resign, so that a standby takes over. [default: no limit]",
+)
+@click.option(
     "--no-crash-report",
     is_flag=True,
     help="Do not report a failure of COMMAND as a crash, which fires an alert if no other instance serves. For jobs.",
@@ -72,6 +80,7 @@ def run(
     drain: float,
     primary: bool,
     leftovers: flags.LeftoverPolicy | None,
+    start_timeout: float | None,
     no_crash_report: bool,
     same_job: bool,
     **given: Any,
@@ -80,7 +89,7 @@ def run(
 
     After SIGTERM, the instance is unregistered first. The exit code is that of COMMAND, or 128 + the number of the
     signal that ended it. The program keeps running if no node responds. If it fails without having been asked to stop,
-    its unregistration reports a crash.
+    that is reported as a crash, even before it is registered.
 
     With --primary, COMMAND starts when the instance is elected, with the fencing token in ARTEMIS_LOCK_TOKEN. COMMAND
     is stopped before another instance can be elected. It is also stopped if no node responds for most of --ttl. The
@@ -92,7 +101,7 @@ def run(
     require_unix("run", "use artemis register, or register from the program with the Python client")
     # Imported here, so that other commands start faster. Importing any later is unsafe, because an upgrade may replace
     # the files while this command runs.
-    from artemis.api.programs.cli.wrapper import programs
+    from artemis.api.programs.cli.wrapper import crashes, programs
     from artemis.api.programs.cli.wrapper.candidate import Candidate
     from artemis.api.programs.cli.wrapper.readiness import Readiness, program_port
     from artemis.api.programs.cli.wrapper.registered import RegisteredProcess
@@ -101,6 +110,10 @@ def run(
 
     if leftovers is not None and not primary:
         raise CommandError("--leftovers requires --primary: without a lock, they are left running", EXIT_USAGE)
+    if start_timeout is not None and not primary:
+        raise CommandError(
+            "--start-timeout requires --primary: without a lock, nothing waits for the program", EXIT_USAGE
+        )
     if primary and click.get_current_context().get_parameter_source("drain") != click.core.ParameterSource.DEFAULT:
         raise CommandError(
             "--drain cannot be combined with --primary: the successor starts after the program", EXIT_USAGE
@@ -131,17 +144,23 @@ def run(
             warn_of_expiry(client)
             signals.start()
             programs.show_client_log()
-            if primary:
-                code = Candidate(
-                    command, signals, client, described, port, ttl_ms, checks, leftovers, reports_crash
-                ).run()
-            else:
-                readiness = Readiness(described, command, port)  # before the program can open its port
-                child = programs.start(command, signals)
-                process = RegisteredProcess(
-                    child, signals, client, described, ttl_ms, drain, announce, checks, reports_crash
-                )
-                code = process.wait(readiness)
+            try:
+                if primary:
+                    timeout_s = start_timeout or math.inf
+                    code = Candidate(
+                        command, signals, client, described, port, ttl_ms, checks, leftovers, reports_crash, timeout_s
+                    ).run()
+                else:
+                    readiness = Readiness(described, command, port)  # before the program can open its port
+                    child = programs.start(command, signals)
+                    process = RegisteredProcess(
+                        child, signals, client, described, ttl_ms, drain, announce, checks, reports_crash
+                    )
+                    code = process.wait(readiness)
+            except CommandError as exc:
+                if reports_crash and exc.code == "not-started":
+                    crashes.report_unregistered(client, described, str(exc.exit_code))
+                raise
         return signals.finish(code)
 
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import shutil
 import signal
 import threading
+import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from queue import SimpleQueue
 
@@ -15,6 +18,7 @@ from artemis.api.programs.cli.wrapper.readiness import ProgramPort, Readiness
 from artemis.api.programs.cli.wrapper.relay import ENDING, SignalRelay
 from artemis.client import ArtemisClient, Campaign, Check, Instance, Registration
 from artemis.client.coordination.campaigns import detach_instance
+from artemis.client.registration.registrations import note_crash
 from artemis.client.runtime.blocking import run_sync
 from artemis.errors import ArtemisError
 
@@ -38,6 +42,8 @@ class Candidate:
     _checks: Sequence[Check] = ()
     _leftovers: flags.LeftoverPolicy | None = None
     _reports_crash: bool = True
+    _start_timeout_s: float = math.inf
+    """How long after its election the program may take to listen, and to pass its checks."""
     _registration: Registration = field(init=False)
     _terms: SimpleQueue[threading.Event] = field(default_factory=SimpleQueue)
     """One event per election won. The main thread sets it once all processes of that term's program have ended."""
@@ -74,27 +80,22 @@ class Candidate:
         term_ended.wait()
 
     def _serve(self, campaign: Campaign) -> int | None:
-        """Run the program for one term. Return its exit code, or None if the instance was deposed."""
+        """Run the program for one term. Return its exit code, or None if the instance was deposed or resigns."""
         lock = campaign.lock
         hint(f"artemis: elected with the token {lock.token}")
-        registration: Registration | None = None
         readiness = Readiness(self._instance, self._command, self._port)
         # By default, the program's daemons may finish before they are stopped, as long as they hold an inherited
         # descriptor (the marker) and so may still write. Daemons that close it, like ``gpg-agent``, are not awaited.
         with_marker = self._leftovers is None
         ttl_s = self._ttl_ms / 1000
         with guard.GuardedProgram(self._command, lock, ttl_s, self._signals, with_marker=with_marker) as program:
-            # No drain after SIGTERM: clients have nowhere to go until the successor starts, after this program.
-            while self._is_serving(program):
-                program.poll()
-                is_starting = registration is None and signal.SIGTERM not in program.received
-                if is_starting and self._is_serving(program) and readiness.is_ready():
-                    registration = self._register(self._instance.status)
-            if program.has_leftovers:
+            if not self._supervise(program, readiness):
+                reason: str | None = f"the program was not ready within {self._start_timeout_s:g} s"
+            elif program.has_leftovers:
                 self._report_crash(program)
                 self._hand_over(program, campaign)
                 return program.exit_code
-            if (reason := program.lost_reason) is None:
+            elif (reason := program.lost_reason) is None:
                 self._report_crash(program)
                 return program.exit_code
             hint(f"artemis: no longer the primary, because {reason}; stopping the program")
@@ -102,10 +103,41 @@ class Candidate:
                 program.received.clear()  # the program has survived the earlier signals, so they must not end us
         if program.ending_signal is not None:
             return 128 + program.ending_signal
-        lock.release()  # the lock may still be held, if the watchdog's deadline has ended the term
+        lock.release()  # the lock may still be held, if a deadline of ours has ended the term
         # Wait for the status change: if it reached the cluster during our next term, it would end that term.
         self._register("starting").wait(STANDBY_S)
         return None
+
+    def _supervise(self, program: guard.GuardedProgram, readiness: Readiness) -> bool:
+        """List the instance once the program listens, and wait until it ends. False if it starts too slowly."""
+        is_listed, ready_by = False, time.monotonic() + self._start_timeout_s
+        is_failing = threading.Event()
+        # No drain after SIGTERM: clients have nowhere to go until the successor starts, after this program.
+        while self._is_serving(program):
+            program.poll()
+            if signal.SIGTERM in program.received or not self._is_serving(program):
+                continue
+            if not is_listed and readiness.is_ready():
+                self._register(self._instance.status)
+                is_listed = True
+            elif time.monotonic() >= ready_by:
+                if not is_listed:
+                    return False
+                ready_by = math.inf
+                if self._checks:  # in a thread, because a slow cluster must not delay deadlines and signals
+                    threading.Thread(
+                        target=self._set_if_unlisted, args=(is_failing,), name="start", daemon=True
+                    ).start()
+            elif is_failing.is_set():
+                return False
+        return True
+
+    def _set_if_unlisted(self, event: threading.Event) -> None:
+        """Ask whether the checks of the instance still hide it. Without a response, the program may go on."""
+        with suppress(ArtemisError):
+            found = self._client.lookup(self._instance.service_id, rule=None).instances
+            if not any(each.key.instance_id == self._instance.key.instance_id for each in found):
+                event.set()
 
     def _is_serving(self, program: guard.GuardedProgram) -> bool:
         leftovers_serve = self._leftovers == "wait-all" and program.has_leftovers and program.ending_signal is None
@@ -115,7 +147,8 @@ class Candidate:
         """Report a crash of a program that has exited during its term. One that lost the lock was stopped by us."""
         if self._reports_crash and program.return_code:
             program.repeat_terminal_signals()
-            crashes.report_crash(self._registration, program.return_code, program.received, self._signals)
+            if crash := crashes.confirmed_crash(program.return_code, program.received, self._signals):
+                note_crash(self._registration, crash)
 
     def _hand_over(self, program: guard.GuardedProgram, campaign: Campaign) -> None:
         """Unregister the instance of an exited program, and keep the lock while its remaining processes finish."""

@@ -7,12 +7,18 @@ does not decide: what counts is which signals the wrapper has received.
 from __future__ import annotations
 
 import signal
+import threading
 from collections.abc import Collection
+from contextlib import suppress
 
 from artemis.api.programs.cli.wrapper import programs
 from artemis.api.programs.cli.wrapper.relay import ENDING, SignalRelay
-from artemis.client import Registration
-from artemis.client.registration.registrations import note_crash
+from artemis.client import ArtemisClient, Instance
+from artemis.client.registration.calls import CRASH_HEADER
+from artemis.errors import ArtemisError
+
+REPORT_S = 3.0
+"""How long a registry outage may delay the exit after a crash, and with it the program's restart."""
 
 
 def crash_of(return_code: int, received: Collection[int]) -> str | None:
@@ -33,10 +39,23 @@ def crash_of(return_code: int, received: Collection[int]) -> str | None:
         return f"SIG{-return_code}"
 
 
-def report_crash(registration: Registration, return_code: int, received: Collection[int], signals: SignalRelay) -> None:
-    """If the program has crashed, make the coming unregistration say so. The arguments are as for ``crash_of``."""
+def confirmed_crash(return_code: int, received: Collection[int], signals: SignalRelay) -> str | None:
+    """As ``crash_of``, but also consider the signals that the wrapper has yet to handle."""
     if crash_of(return_code, received) is None:
-        return
+        return None
     # A signal for the whole group may have ended the program before the wrapper has handled its own copy.
-    if (crash := crash_of(return_code, {*received, *signals.unhandled()})) is not None:
-        note_crash(registration, crash)
+    return crash_of(return_code, {*received, *signals.unhandled()})
+
+
+def report_unregistered(client: ArtemisClient, instance: Instance, crash: str) -> None:
+    """Report the crash of a program that is not registered. The node decides whether that interrupts its service."""
+    # The condition keeps the report from removing the instance of another run with the same id.
+    body = {"instances": [{**instance.to_dict(), "expected_revision": 0}]}
+
+    def send() -> None:
+        with suppress(ArtemisError):  # the program's own failure is what its supervisor needs to see
+            client.request("/api/registry/unregister.json", body=body, headers={CRASH_HEADER: crash})
+
+    sender = threading.Thread(target=send, name="crash report", daemon=True)
+    sender.start()
+    sender.join(REPORT_S)

@@ -17,6 +17,7 @@ from artemis.api.programs.cli.wrapper import crashes, programs
 from artemis.api.programs.cli.wrapper.readiness import Readiness
 from artemis.api.programs.cli.wrapper.relay import Received, SignalRelay
 from artemis.client import ArtemisClient, Check, Instance, Registration
+from artemis.client.registration.registrations import note_crash
 from artemis.errors import ArtemisError
 
 POLL_S = 0.1
@@ -67,8 +68,11 @@ class RegisteredProcess:
             if self._terminate_at is not None and time.monotonic() >= self._terminate_at:
                 self._child.terminate()
                 self._terminate_at = float("inf")
-        if self._reports_crash and self._registration is not None:
-            crashes.report_crash(self._registration, code, self._received, self._signals)
+        if self._reports_crash and (crash := crashes.confirmed_crash(code, self._received, self._signals)):
+            if self._registration is None:
+                crashes.report_unregistered(self._client, self._instance, crash)
+            else:
+                note_crash(self._registration, crash)
         return programs.shell_code(code)
 
     def _has_announced(self) -> bool:

@@ -7,11 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from artemis.api.programs.cli.wrapper.crashes import crash_of, report_crash
+from artemis.api.programs.cli.wrapper.crashes import confirmed_crash, crash_of
 from artemis.api.programs.cli.wrapper.relay import SignalRelay
 from artemis.api.service import crashes
-from artemis.client import Instance
-from artemis.client.testing import registry
 
 RETURN_CODES = st.integers(1 - NSIG, 255)
 OTHER_SIGNALS = st.sets(st.sampled_from([SIGHUP, SIGUSR1, SIGWINCH]))
@@ -51,15 +49,11 @@ def test_nodes_accept_the_report_of_every_failure():
 @pytest.mark.parametrize("is_queued", [True, False])
 def test_a_signal_counts_although_the_program_died_before_the_wrapper_handled_it(is_queued):
     former_handler = signal.getsignal(SIGHUP)
-    with registry() as memory, memory.client() as client, SignalRelay(is_same_job=True) as signals:
-        registration = client.register(Instance(service_id="orders", instance_id="a", url="http://127.0.0.1/"))
+    with SignalRelay(is_same_job=True) as signals:
         try:
             signals.handle(SIGHUP)
             if is_queued:
                 signal.raise_signal(SIGHUP)
-            report_crash(registration, -SIGHUP, (), signals)
+            assert confirmed_crash(-SIGHUP, (), signals) == (None if is_queued else "SIGHUP")
         finally:
             signal.signal(SIGHUP, former_handler)
-        registration.unregister()
-        (reason,) = client.request("/api/why", {"service": "orders", "instance": "a"}).content["reasons"]
-    assert ("crashed with signal SIGHUP" in reason["text"]) is not is_queued
