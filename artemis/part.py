@@ -266,6 +266,9 @@ class Part:
     def on_serving(self, service_id: str) -> None:
         """Called after an own record began to serve (``catalog.serving``), or was registered again."""
 
+    def on_stopped_serving(self, service_id: str, state: State) -> None:
+        """Called when an own record that served is hidden, replaced or removed."""
+
     def on_failover(self, service_id: str, state: State) -> None:
         """Called after a failover record was stored or removed. Such a record always serves."""
 
@@ -274,6 +277,9 @@ class Part:
 
     def on_unregister_missing(self, key: InstanceKey, state: State) -> None:
         """Called when a client unregisters an instance that does not exist."""
+
+    def on_crash_report(self, key: InstanceKey, state: State) -> None:
+        """Called when an unregistration reports a crash (``State.crash``), but removes no instance with this key."""
 
     # Hooks for instances imported from other regions
 
@@ -365,8 +371,11 @@ class State:
         self.hiding_parts = self._overriding("hides")
         self.registering_parts = self._overriding("on_register")
         self.indexing_parts = self._overriding("on_stored")
-        self.observing_parts = self._overriding("on_replace_checked", "on_remove", "on_unregister_missing")
+        self.observing_parts = self._overriding(
+            "on_replace_checked", "on_remove", "on_unregister_missing", "on_crash_report"
+        )
         self.serving_parts = self._overriding("on_serving", "on_failover", "on_failing")
+        self.unserving_parts = self._overriding("on_stopped_serving")
         self.leasing_parts = self._overriding("renew_lease")
         self.session_parts = self._overriding("on_session_end")
         self.key_parts = self._overriding("on_keys_written")

@@ -21,6 +21,7 @@ from artemis.leases.overload import Overload
 from artemis.leases.part import Leases
 from artemis.leases.wall_times import WallTimes
 from artemis.outages.interruptions import Interruptions
+from artemis.outages.lifetimes import Lifetimes
 from artemis.outages.losses import Losses
 from artemis.part import Part
 from artemis.regions.failover import Failover
@@ -49,6 +50,7 @@ PARTS: tuple[type[Part], ...] = (
     Locks,
     Primaries,
     Ownership,
+    Lifetimes,  # before Interruptions and Losses, which read the lifetime of a removed instance's service
     Interruptions,  # before Losses, which dismisses them
     Losses,
     Issuers,

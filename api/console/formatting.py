@@ -28,6 +28,8 @@ EVENT_LABELS = {
     "failover": "failover began",
     "failback": "failover ended",
     "unlinked": "import removed",
+    "lock-forced": "lock released by force",
+    "dismissed": "outage dismissed",
     "policy-set": "policy set",
     "policy-deleted": "policy deleted",
     "rule-changed": "weights changed",

@@ -239,6 +239,7 @@ class Catalog(Part):
         leases, table = self.leases, self.leases.table
         for part in state.registering_parts:
             part.on_register(key)
+        was_hidden = replaced is not None and self.index.hidden_count > 0 and self.index.hides(replaced)
         # Reuse the strings of the stored key, so that the ring of changes does not keep copies of them.
         if replaced is None:
             service_key, instance_id = self.index.service_key_of(key), key.instance_id
@@ -252,7 +253,8 @@ class Catalog(Part):
             if instance.status != "up" and not is_serving(instance) and state.log_format >= formats.OUTAGES:
                 for part in state.serving_parts:
                     part.on_failing(replaced, state)
-            self.serving.on_unlisted(replaced)
+            if not was_hidden:
+                self.serving.on_unlisted(replaced, state)
             table.drop(replaced.lease_id)
             self._machines.compact(table.by_id)
             self._derived_machines.compact(table.by_id)
@@ -267,7 +269,6 @@ class Catalog(Part):
         if checks or node_verdict:
             health = InstanceHealth(checks, pulled_out, node_verdict)
             hidden = health.hidden
-        was_hidden = replaced is not None and self.index.hidden_count > 0 and self.index.hides(replaced)
         publish = state.part(ChangeHistory).instance_changed
         if replaced is None:
             revision = publish("new", key, encoded, None, hidden, state, foreign, health)
@@ -337,7 +338,7 @@ class Catalog(Part):
         publish = state.part(ChangeHistory).instance_changed
         self.index.hide(record, publish(kind, key, record.encoded, cause, False, state, record.foreign), hidden=hidden)
         if hidden:
-            self.serving.on_unlisted(record)
+            self.serving.on_unlisted(record, state)
         else:
             self.serving.on_listed(record, instance, state)
 
@@ -405,7 +406,7 @@ class Catalog(Part):
         _count_edit(record, amended, state)
         self.index.replace(record, amended, revision, hidden=hidden)
         if kind == "delete":
-            self.serving.on_unlisted(amended)
+            self.serving.on_unlisted(amended, state)
         elif kind == "new":
             self.serving.on_listed(amended, amended.instance, state)
         for part in state.indexing_parts:
@@ -433,7 +434,8 @@ class Catalog(Part):
         publish = state.part(ChangeHistory).instance_changed
         revision = publish("delete", key, record.encoded, cause, hidden, state, record.foreign, record.health)
         self.index.remove(key, record, revision)
-        self.serving.on_unlisted(record)
+        if not hidden:
+            self.serving.on_unlisted(record, state)
         if state.accounts is not None:
             used = state.accounts.of_service[key.service_id].used
             used["instances"] -= 1
@@ -558,9 +560,13 @@ class Catalog(Part):
                 conflicts.append(_conflict(position, record))
             elif record is not None:
                 self.remove(record, "unregistered", state)
+                continue
             else:
                 for part in state.observing_parts:
                     part.on_unregister_missing(key, state)
+            if state.crash is not None:
+                for part in state.observing_parts:
+                    part.on_crash_report(key, state)
         return Unregistered(state.revision, tuple(existed), tuple(conflicts))
 
     # Transactions

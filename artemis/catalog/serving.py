@@ -39,12 +39,16 @@ class Serving:
             return 0
         return len(lease_ids - view.hidden - self._listed_down.get(service_id, set()))
 
+    def own_count(self, service_id: str) -> int:
+        """The number of own instances that serve a local service (canonical id)."""
+        return self.count(service_id) - self._copies.failover_counts[service_id]
+
     def is_last(self, record: Record, state: State) -> bool:
         """Whether a stored record serves, and no other own record of its service does."""
         if self._index.hides(record) or record.lease_id in self._listed_down.get(record.service_id, ()):
             return False
-        borrowed = self._copies.failover_counts[record.service_id] if state.log_format >= formats.OUTAGES else 0
-        return self.count(record.service_id) - borrowed == 1
+        count = self.own_count if state.log_format >= formats.OUTAGES else self.count
+        return count(record.service_id) == 1
 
     def on_listed(self, record: Record, instance: Instance, state: State) -> None:
         """Note that a record has entered lookups. ``instance`` is ``record.instance``."""
@@ -55,13 +59,16 @@ class Serving:
         else:
             self._listed_down.setdefault(record.service_id, set()).add(record.lease_id)
 
-    def on_unlisted(self, record: Record) -> None:
-        """Note that a record was hidden, replaced or removed, whether or not it was listed."""
+    def on_unlisted(self, record: Record, state: State) -> None:
+        """Note that a listed record was hidden, replaced or removed."""
         lease_ids = self._listed_down.get(record.service_id)
-        if lease_ids is not None:
-            lease_ids.discard(record.lease_id)
+        if lease_ids is not None and record.lease_id in lease_ids:
+            lease_ids.remove(record.lease_id)
             if not lease_ids:
                 del self._listed_down[record.service_id]
+        else:
+            for part in state.unserving_parts:
+                part.on_stopped_serving(record.service_id, state)
 
     def restore(self, down: list[Record]) -> None:
         """Count the own records of a snapshot whose status is not ``up``. The index must know which ones are hidden."""

@@ -3,8 +3,8 @@
 Observations are write-only for the state machine: it never reads them, so they affect no outcome, digest or snapshot.
 It only appends to a list. The owner of that list empties it between entries.
 
-Besides the classes here, the list has ``KeysChanged``, ``TokenObservation``, ``ElectionObservation`` and
-``DismissalObservation``.
+Besides the classes here, the list has ``KeysChanged``, ``TokenObservation``, ``ElectionObservation``,
+``ForcedReleaseObservation``, and the observations of ``artemis.outages``.
 """
 
 from __future__ import annotations

@@ -10,9 +10,11 @@ from operator import attrgetter
 import msgspec
 
 from artemis import formats
+from artemis.access.actor import Actor
 from artemis.access.attribution import actor_size, stored_fields
 from artemis.common.ring import Compacted, Ring
 from artemis.common.sorted_names import SortedNames, common_prefix
+from artemis.coordination.commands import CloseSession
 from artemis.coordination.locks import Locks
 from artemis.coordination.sessions import Sessions
 from artemis.keys.delays import LockDelays
@@ -35,7 +37,7 @@ from artemis.keys.model import (
 )
 from artemis.keys.tombstones import KeyTombstone, KeyTombstones
 from artemis.keys.verbs import Evaluation, version_of
-from artemis.outcomes import KeysWritten, RefusalReason, VerbsApplied
+from artemis.outcomes import KeysWritten, Outcome, RefusalReason, VerbsApplied
 from artemis.part import Ledger, Part, Plan, Section, SectionReader, State
 from artemis.teams.accounts import Accounts, Growth
 
@@ -49,11 +51,28 @@ _revision_of = attrgetter("revision")
 _session_of = attrgetter("session_id")
 
 
+class ForceRelease(CloseSession, frozen=True, tag=230):
+    """Close a session on behalf of somebody other than its client. The history records which Consul locks it held."""
+
+    since_format = formats.OPERATOR_EVENTS
+
+
+class ForcedReleaseObservation(msgspec.Struct, frozen=True, gc=False):
+    """``ForceRelease`` has freed Consul locks."""
+
+    keys: list[str]
+    """In order, and not empty."""
+    revision: int
+    address: str | None
+    actor: Actor | None
+
+
 class Keys(Part):
     """The part that holds the keys and the ring of their changes. Its public attributes are read only."""
 
     name = "keys"
     since_format = 7
+    commands = (ForceRelease,)
     steps = (WriteKeys, ApplyVerbs)
     conditions = (KeyHasRevision, PrefixesUnchanged)
 
@@ -112,6 +131,14 @@ class Keys(Part):
         return write != self.by_name.get(write.key) and not write.is_erased
 
     # Applying the log
+
+    def execute(self, command: ForceRelease, state: State) -> Outcome:
+        locked = sorted(key for key in self.of_session.get(command.session_id, ()) if self.by_name[key].locked)
+        revision = state.revision + 1  # that of the write which frees them
+        outcome = self._sessions.execute(command, state)
+        if locked and state.observer is not None:
+            state.observer.note(ForcedReleaseObservation(locked, revision, state.address, state.actor))
+        return outcome
 
     def holds(self, condition: KeyHasRevision | PrefixesUnchanged, state: State) -> bool:
         if isinstance(condition, PrefixesUnchanged):

@@ -41,6 +41,14 @@ class DismissalObservation(msgspec.Struct, frozen=True, gc=False):
     dismissal: Dismissal | None
 
 
+class DismissalEventObservation(msgspec.Struct, frozen=True, gc=False):
+    """An operator has dismissed the outage of a service. From log format 14 on, because 0.10.0 knows no such event."""
+
+    service_id: str
+    address: str | None
+    actor: Actor | None
+
+
 class Dismissals:
     """The table of dismissals. ``Losses`` owns it, and stores it in snapshots."""
 

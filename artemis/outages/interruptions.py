@@ -2,12 +2,13 @@
 
 A *loss* (``losses``) needs all instances to be gone without unregistering. It misses a service that still has drained
 instances or standbys, and a crashed program that its wrapper has unregistered. An *interruption* covers those. It ends
-when an own instance serves, when it is dismissed, or after an hour on the lease clock. A failover suspends it, and the
-hour begins again when the failover ends.
+when an own instance serves, when it is dismissed, or after its ``retention`` on the lease clock. A failover suspends
+it, and the retention begins again when the failover ends.
 
 A check hides an instance before it removes it, and usually before the lease of a dead one expires. So the instance that
 served last still counts as the last serving one while a check hides it or its status is not ``up``, unless it is
-drained. The removal of any other instance that does not serve is no interruption.
+drained. The removal of any other instance that does not serve is no interruption, but ``Losses`` may begin one for its
+crash.
 
 Each change is judged when it is made, so the result does not depend on how commands are batched into entries. The
 bounds here are part of the log format.
@@ -17,7 +18,7 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from collections.abc import Mapping
-from itertools import chain
+from itertools import chain, islice, takewhile
 from typing import Literal
 from zlib import crc32
 
@@ -27,16 +28,16 @@ from msgspec.structs import replace
 from artemis import formats
 from artemis.catalog.part import Catalog
 from artemis.model import Cause, InstanceKey, Record
+from artemis.outages import retention
+from artemis.outages.lifetimes import Lifetimes
+from artemis.outages.retention import RETENTION_MS_MIN, Deadlines, retention_ms
 from artemis.part import Part, Section, SectionReader, State
 from artemis.teams.fairness import fair_shares
 from artemis.teams.model import NO_TEAM
 
-RETENTION_MS = 3_600_000
 ROW_BYTES_MIN = 200
 """An interruption counts as the size of its ids, but at least as this, so one bound limits both number and size."""
 BYTES_MAX = 10_000 * ROW_BYTES_MIN
-EXPIRIES_MAX = 1_000
-"""Maximum number of expired interruptions deleted per log entry."""
 
 InterruptionCause = Literal["expired", "check-removed", "crashed"]
 
@@ -56,13 +57,13 @@ class Interruption(msgspec.Struct, frozen=True, array_like=True, gc=False, forbi
     """The interruption of one service."""
 
     key: InstanceKey
-    """The instance that served last."""
+    """The instance that served last, or that crashed before it served."""
     because: InterruptionCause
     began: Moment
     lifetime_s: int
-    """Time from the latest registration of that instance to its removal."""
+    """``Lifetime.duration_s`` of the service. Before log format 14, the time for which the instance was registered."""
     peak_instances: int
-    """The number of instances that the service had just before."""
+    """``Lifetime.peak_instances``. Before log format 14, the number of instances that the service had just before."""
 
     @property
     def at_ms(self) -> int:
@@ -97,6 +98,9 @@ class Interruptions(Part):
         self._catalog = state.part(Catalog)
         self._by_service = OrderedDict[str, Interruption]()
         """The oldest first."""
+        self._lifetimes = state.part(Lifetimes)
+        self._deadlines = Deadlines()
+        """When their retentions end. Derived, and unused before log format 14."""
         self._last_failing: dict[str, InstanceKey] = {}
         """By service id: the instance that served last, if it is failing or down, and still registered."""
         self._restored_ms: int | None = None
@@ -114,31 +118,44 @@ class Interruptions(Part):
         return [
             each
             for service_id, each in self._by_service.items()
-            if service_id not in failed_over and self._is_recent(each.began, now_ms, state)
+            if service_id not in failed_over and self._is_recent(each.began, each.lifetime_s, now_ms, state)
         ]
 
     def has_dropped(self, now_ms: int, state: State) -> bool:
         """Whether an interruption was recently dropped for lack of room. ``now_ms``: the wall clock."""
-        return self._dropped is not None and self._is_recent(self._dropped, now_ms, state)
+        return self._dropped is not None and self._is_recent(self._dropped, 0, now_ms, state)
 
-    def _is_recent(self, moment: Moment, now_ms: int, state: State) -> bool:
+    def _is_recent(self, moment: Moment, lifetime_s: int, now_ms: int, state: State) -> bool:
+        age_ms_max = retention_ms(lifetime_s, state.log_format)
         # The lease clock stands still in a backup, so only the reader's wall clock knows the age of what that holds.
         is_from_backup = self._restored_ms is not None and moment.clock_ms <= self._restored_ms
-        if is_from_backup and now_ms - moment.at_ms >= RETENTION_MS:
+        if is_from_backup and now_ms - moment.at_ms >= age_ms_max:
             return False
-        return state.clock_ms - moment.clock_ms < RETENTION_MS
+        return state.clock_ms - moment.clock_ms < age_ms_max
 
-    # Dismissing
+    def service_ids(self) -> set[str]:
+        """The services that have a stored interruption."""
+        return set(self._by_service)
 
-    def is_stored(self, service_id: str) -> bool:
-        """Whether a service (canonical id) has an interruption that can be dismissed."""
-        return service_id in self._by_service
+    def find(self, service_id: str) -> Interruption | None:
+        """The stored interruption of a service (canonical id), even if a failover suspends it."""
+        return self._by_service.get(service_id)
+
+    # Beginning and ending
+
+    def begin(self, key: InstanceKey, because: InterruptionCause, state: State) -> None:
+        """Interrupt the service of an instance, from log format 14 on. The service must have a lifetime."""
+        self.end(key.service_id)
+        lifetime = self._lifetimes.by_service[key.service_id]
+        now = Moment(state.clock_ms, state.at_ms)
+        self._add(Interruption(key, because, now, lifetime.duration_s, lifetime.peak_instances))
 
     def end(self, service_id: str) -> None:
         """End the interruption of a service (canonical id). No other begins until an instance has served again."""
         if (interruption := self._by_service.pop(service_id, None)) is not None:
             self._size_bytes -= interruption.size
             self._checksum -= _checksum(interruption)
+            self._deadlines.discard(service_id)
         if (key := self._last_failing.pop(service_id, None)) is not None:
             self._checksum -= _checksum(key)
 
@@ -176,7 +193,11 @@ class Interruptions(Part):
             because = "crashed"
         else:
             return
-        if served_last or self._catalog.serving.is_last(record, state):
+        if not (served_last or self._catalog.serving.is_last(record, state)):
+            return
+        if state.log_format >= formats.SERVICE_AGES:
+            self.begin(record.key, because, state)
+        else:
             lifetime_s = (state.clock_ms - record.granted_ms) // 1000
             instances = len(self._catalog.index.service(record.service_id) or ())
             self._add(Interruption(record.key, because, Moment(state.clock_ms, state.at_ms), lifetime_s, instances))
@@ -185,6 +206,8 @@ class Interruptions(Part):
         self._by_service[interruption.key.service_id] = interruption
         self._size_bytes += interruption.size
         self._checksum += _checksum(interruption)
+        ends_ms = interruption.began.clock_ms + retention_ms(interruption.lifetime_s, formats.SERVICE_AGES)
+        self._deadlines.put(interruption.key.service_id, ends_ms)
 
     def _add_failing(self, key: InstanceKey) -> None:
         self._last_failing[key.service_id] = key
@@ -198,21 +221,24 @@ class Interruptions(Part):
 
     def advance(self, state: State) -> None:
         if self._by_service:
-            self._forget_old(state.clock_ms)
+            self._forget_old(state)
             if self._size_bytes > BYTES_MAX:
                 self._make_room(state)
-        if self._dropped is not None and state.clock_ms - self._dropped.clock_ms >= RETENTION_MS:
+        if self._dropped is not None and state.clock_ms - self._dropped.clock_ms >= RETENTION_MS_MIN:
             self._dropped = None
 
-    def _forget_old(self, clock_ms: int) -> None:
-        for _ in range(min(EXPIRIES_MAX, len(self._by_service))):
-            oldest = next(iter(self._by_service.values()))
-            if clock_ms - oldest.began.clock_ms < RETENTION_MS:
-                return
-            if oldest.key.service_id in self._catalog.copies.failover_counts:
-                self._restart_retention(oldest.key.service_id, clock_ms)
+    def _forget_old(self, state: State) -> None:
+        if state.log_format >= formats.SERVICE_AGES:
+            due = self._deadlines.due(state.clock_ms)
+        else:
+            oldest = islice(self._by_service.values(), retention.EXPIRIES_MAX)
+            expired = takewhile(lambda each: state.clock_ms - each.began.clock_ms >= RETENTION_MS_MIN, oldest)
+            due = [each.key.service_id for each in expired]
+        for service_id in due:
+            if service_id in self._catalog.copies.failover_counts:
+                self._restart_retention(service_id, state.clock_ms)
             else:
-                self.end(oldest.key.service_id)
+                self.end(service_id)
 
     def _restart_retention(self, service_id: str, clock_ms: int) -> None:
         interruption = self._by_service[service_id]
@@ -220,7 +246,7 @@ class Interruptions(Part):
         self._add(replace(interruption, began=Moment(clock_ms, interruption.at_ms)))
 
     def _make_room(self, state: State) -> None:
-        """Drop interruptions of the teams that have most, first those of the shortest-lived instances.
+        """Drop interruptions of the teams that have most, first those of the shortest-lived services.
 
         A job that invents service ids thus displaces neither another team's services nor established ones. This frees a
         tenth of the room, because sorting is slow.

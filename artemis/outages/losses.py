@@ -1,19 +1,19 @@
 """The services that have lost all their instances without unregistering them, for the diagnostic ``service-lost``.
 
 A batch job that exits without unregistering is such a loss too, and only an operator can tell it from an outage. So
-operators can dismiss a loss, and each loss records its service's lifetime and peak size, by which losses are ranked.
+operators can dismiss a loss, and each loss records its service's lifetime, which decides its rank and ``retention``.
 Instance tombstones are not enough, because unrelated removals evict them. The bounds here are part of the log format.
 
 Losses age on the lease clock, but not while a failover serves. That clock does not know the age of an *inherited* loss,
-which comes from a backup or from a format before 10. So such a loss is stored for up to another hour, but reported only
-while it is also recent by the reader's wall clock. A wrong clock can hide it, but not delete it.
+which comes from a backup or from a format before 10. So such a loss is stored for up to another retention, but reported
+only while it is also recent by the reader's wall clock. A wrong clock can hide it, but not delete it.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterator, Mapping
-from itertools import chain, islice
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain, islice, takewhile
 from typing import Literal
 from zlib import crc32
 
@@ -21,24 +21,23 @@ import msgspec
 from msgspec.structs import replace
 
 from artemis import formats
+from artemis.access.actor import Actor
 from artemis.catalog.alarms import node_name_of
 from artemis.catalog.part import Catalog
 from artemis.catalog.tombstones import Tombstones
 from artemis.checks.part import HealthChecks
 from artemis.consul.registrations import consul_id, decode
-from artemis.leases.table import renewed_ms
 from artemis.model import Cause, Instance, InstanceKey, Record, canonical
-from artemis.outages.dismissals import Dismissal, Dismissals
+from artemis.outages import retention
+from artemis.outages.dismissals import Dismissal, DismissalEventObservation, Dismissals
 from artemis.outages.interruptions import Interruptions
+from artemis.outages.lifetimes import Lifetime, Lifetimes
+from artemis.outages.retention import RETENTION_MS_MIN, Deadlines, retention_ms
 from artemis.outcomes import Reported
 from artemis.part import Command, Part, Section, SectionReader, State
 
-RETENTION_MS = 3_600_000
-"""How long a loss is reported."""
 ROWS_MAX = 10_000
 BYTES_MAX = 4 * 1024 * 1024
-EXPIRIES_MAX = 1_000
-"""Maximum number of expired losses deleted per log entry."""
 
 LossCause = Literal["expired", "check-removed", "checks-expired"]
 """``checks-expired``: the instances are still registered, but expired TTL checks hide all of them."""
@@ -55,7 +54,7 @@ class DismissLosses(Command, frozen=True, tag=160):
     not know whether these have an older outage, so it records their dismissal too.
     """
 
-    since_format = 9
+    since_format = formats.LOSSES
     service_ids: tuple[str, ...]
 
     def work(self) -> int:
@@ -86,16 +85,16 @@ class ServiceLoss(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid
         return -self.lifetime_s, -self.peak_instances, self.at_ms
 
 
-class _Lifetime(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A service's first registration, last sign of life and peak size. Times are on the lease clock.
+class CrashObservation(msgspec.Struct, frozen=True, gc=False):
+    """The report of a crash has interrupted a service without removing an instance."""
 
-    Updated when one of the service's instances is replaced, is removed or fails a check, and when a loss begins or
-    ends.
-    """
-
-    since_ms: int
-    seen_ms: int
-    peak_instances: int
+    key: InstanceKey
+    revision: int
+    crash: str
+    serving: int
+    """The instances of other regions that serve the service."""
+    address: str | None
+    actor: Actor | None
 
 
 class _LeaseTimes(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -123,8 +122,9 @@ class Losses(Part):
         self.dismissals = Dismissals(self._catalog)
         self._by_service = OrderedDict[str, ServiceLoss]()
         """The oldest first. Includes dismissed ones."""
-        self._lifetimes: dict[str, _Lifetime] = {}
-        """By service id. A service's entry is removed with its last instance."""
+        self._lifetimes = state.part(Lifetimes)
+        self._deadlines = Deadlines()
+        """When the retentions of the losses end. Derived, and unused before log format 14."""
         self._to_review: dict[str, tuple[Record, _Removal]] = {}
         """For each service to review: its last stored or removed record, and the cause if it was removed. Empty between
         log entries."""
@@ -141,7 +141,7 @@ class Losses(Part):
         """The losses to report, the oldest first. ``now_ms``: the wall clock."""
         found = []
         for loss in self._by_service.values():
-            if loss.dismissed or not self._is_recent(self._lost_ms(loss), loss.at_ms, now_ms, state):
+            if loss.dismissed or not self._is_recent(self._lost_ms(loss), loss.at_ms, loss.lifetime_s, now_ms, state):
                 continue
             # A service is not reported while it has failed over to instances of another region.
             if not self._catalog.copies.failover_count or self._has_only_expired(loss.key.service_id):
@@ -149,24 +149,25 @@ class Losses(Part):
         return found
 
     def has_dropped(self, now_ms: int, state: State) -> bool:
-        """Whether a loss that would still be reported was dropped for lack of room. ``now_ms``: the wall clock."""
+        """Whether a loss was recently dropped for lack of room. ``now_ms``: the wall clock."""
         if self._dropped_at_ms is None:
             return False
         dropped_ms = self._dropped_at_ms if self._times is None else self._times.dropped_ms
-        return self._is_recent(dropped_ms, self._dropped_at_ms, now_ms, state)
+        return self._is_recent(dropped_ms, self._dropped_at_ms, 0, now_ms, state)
 
     def _lost_ms(self, loss: ServiceLoss) -> int:
         """The time of a loss on the clock by which it ages."""
         return loss.at_ms if self._times is None else self._times.lost_ms[loss.key.service_id]
 
-    def _is_recent(self, lost_ms: int, at_ms: int, now_ms: int, state: State) -> bool:
+    def _is_recent(self, lost_ms: int, at_ms: int, lifetime_s: int, now_ms: int, state: State) -> bool:
         """Whether to report a loss with the lease time ``lost_ms`` and the wall time ``at_ms``."""
-        is_recent_by_wall_clock = now_ms - at_ms < RETENTION_MS
+        age_ms_max = retention_ms(lifetime_s, state.log_format)
+        is_recent_by_wall_clock = now_ms - at_ms < age_ms_max
         if self._times is None:
             return is_recent_by_wall_clock
         if lost_ms <= self._times.inherited_until_ms and not is_recent_by_wall_clock:
             return False
-        return state.clock_ms - lost_ms < RETENTION_MS
+        return state.clock_ms - lost_ms < age_ms_max
 
     def is_last_removed(self, key: InstanceKey) -> bool:
         """Whether unregistering an instance that is already gone would dismiss a loss."""
@@ -211,6 +212,10 @@ class Losses(Part):
         unserved = self._unserved(command.service_ids, state)
         if unserved or len(skipped) < len(command.service_ids):
             state.next_revision()  # so that a read at another member can wait for the dismissal
+        if state.observer is not None and state.log_format >= formats.OPERATOR_EVENTS:
+            for position, service_id in enumerate(command.service_ids):
+                if position not in skipped or (service_id in unserved and service_id not in self.dismissals.by_service):
+                    state.observer.note(DismissalEventObservation(service_id, state.address, state.actor))
         for service_id in unserved:
             self.dismissals.dismiss(service_id, state)
         return Reported(state.revision, skipped)
@@ -232,7 +237,7 @@ class Losses(Part):
         """Dismiss a loss and end an interruption, because both page. Returns whether a report ends."""
         loss = self._by_service.get(service_id)
         is_lost = loss is not None and not loss.dismissed
-        if is_lost or self._interruptions.is_stored(service_id):
+        if is_lost or self._interruptions.find(service_id):
             if loss is not None:
                 self._put(replace(loss, dismissed=True))
             self._interruptions.end(service_id)
@@ -265,32 +270,33 @@ class Losses(Part):
             self._to_review[service_id] = record, None
         if former is None:
             self.on_serving(service_id)  # a new instance ends a dismissal even before it serves
-            return
-        if instance is not None:
-            self._note_alive(former, state.clock_ms)
-        elif former.health is not None and former.health.verdict in ("passing", "warning"):
-            # Record the last sign of life as soon as a check stops passing, so that the time for which the failed
-            # instance stays registered does not count as lifetime.
-            for check in self._health.checks_of(record):
-                if check.verdict in ("held", "failing") and (check.reported or check.definition.is_probed):
-                    silent_ms = check.definition.ttl_ms if check.status.reason == "expired" else None
-                    self._note_alive(record, state.clock_ms - max(0, silent_ms or 0))
 
     def on_remove(self, record: Record, cause: Cause, state: State) -> None:
         if state.log_format >= self.since_format:
-            self._note_alive(record, record.granted_ms if record.permanent else renewed_ms(record))
             self._to_review[record.service_id] = record, "crashed" if _is_crash(state) else cause
+        if state.crash is not None and not self._catalog.is_pulled_out(record):
+            self._interrupt_by_crash(record.key, state)
 
-    def _note_alive(self, record: Record, seen_ms: int) -> _Lifetime:
-        """Merge an instance's lifetime into that of its service, which therefore spans rolling deployments."""
-        service_id = record.service_id
-        known = self._lifetimes.get(service_id) or _Lifetime(record.granted_ms, record.granted_ms, 1)
-        count = len(self._catalog.index.service(service_id) or ())
-        lifetime = _Lifetime(
-            min(known.since_ms, record.granted_ms), max(known.seen_ms, seen_ms), max(known.peak_instances, count)
-        )
-        self._lifetimes[service_id] = lifetime
-        return lifetime
+    def on_crash_report(self, key: InstanceKey, state: State) -> None:
+        if self._interrupt_by_crash(key, state):
+            revision, serving = state.next_revision(), self._catalog.serving.count(key.service_id)
+            if state.observer is not None and state.crash is not None:
+                state.observer.note(CrashObservation(key, revision, state.crash, serving, state.address, state.actor))
+
+    def _interrupt_by_crash(self, key: InstanceKey, state: State) -> bool:
+        """Interrupt a service whose next instance has crashed before it could serve. Returns whether that is new.
+
+        A service that has not served recently is not being restarted, and a crash loop must not undo a dismissal.
+        """
+        service_id = key.service_id
+        if state.log_format < formats.EARLY_CRASHES or self._catalog.serving.own_count(service_id):
+            return False
+        if self._interruptions.find(service_id) or service_id in self.dismissals.by_service:
+            return False
+        if not self._lifetimes.has_served_recently(service_id, state):
+            return False
+        self._interruptions.begin(key, "crashed", state)
+        return True
 
     def advance(self, state: State) -> None:
         if state.enters_format(self.since_format):
@@ -302,11 +308,12 @@ class Losses(Part):
             for record, cause in self._to_review.values():
                 self._review(record, cause, state)
             self._to_review.clear()
+            self._lifetimes.make_room()
         if self._by_service:
             self._forget_old(state)
             self._make_room()
         self.dismissals.end_entry(state)
-        if self._times is not None and state.clock_ms - self._times.dropped_ms >= RETENTION_MS:
+        if self._times is not None and state.clock_ms - self._times.dropped_ms >= RETENTION_MS_MIN:
             self._dropped_at_ms = None
 
     def needs_clock(self) -> bool:
@@ -321,6 +328,7 @@ class Losses(Part):
         if self._times is None:
             dropped_ms = 0 if self._dropped_at_ms is None else state.clock_ms
             self._times = _LeaseTimes(state.clock_ms, dropped_ms, dict.fromkeys(self._by_service, state.clock_ms))
+            self._schedule(self._by_service.values())
         else:
             self._times.inherited_until_ms = state.clock_ms
 
@@ -342,15 +350,16 @@ class Losses(Part):
                 self._add(replace(loss, dismissed=former is not None and former.dismissed), state.clock_ms)
             elif cause != "crashed" and former is not None and former.because == "checks-expired":
                 self._dismiss_retired(service_id, state)
-            self._lifetimes.pop(service_id, None)
+            self._lifetimes.note_absent(service_id, state)
         elif own_count == expired_count:
             if former is None:
                 self._add_checks_expired(service_id, cause, state)
         elif former is not None:
             self._drop(service_id)
-            if former.because != "checks-expired":  # a service in a crash loop keeps its rank
+            # A service in a crash loop keeps its rank. In later formats its lifetime outlasts its instances.
+            if former.because != "checks-expired" and state.log_format < formats.SERVICE_AGES:
                 since_ms = max(0, state.clock_ms - former.lifetime_s * 1000)
-                self._lifetimes[service_id] = _Lifetime(since_ms, state.clock_ms, former.peak_instances)
+                self._lifetimes.by_service[service_id] = Lifetime(since_ms, state.clock_ms, former.peak_instances)
 
     def _add_checks_expired(self, service_id: str, cause: _Removal, state: State) -> None:
         """Begin the loss of a service whose remaining instances all have expired TTL checks."""
@@ -372,7 +381,7 @@ class Losses(Part):
         return max((check.since_ms for check in checks if check.status.reason == "expired"), default=0)
 
     def _new_loss(self, record: Record, because: LossCause, at_ms: int) -> ServiceLoss:
-        lifetime = self._note_alive(record, record.granted_ms)
+        lifetime = self._lifetimes.note_alive(record, record.granted_ms)
         instance = record.instance
         name = consul_id(instance)
         hosts = [node_name_of(instance), canonical(instance.ip)]
@@ -385,7 +394,7 @@ class Losses(Part):
             spelling=instance.service_id,
             because=because,
             at_ms=at_ms,
-            lifetime_s=(lifetime.seen_ms - lifetime.since_ms + 999) // 1000,
+            lifetime_s=lifetime.duration_s,
             peak_instances=lifetime.peak_instances,
             consul_id=canonical(name),
             hosts=tuple(dict.fromkeys(filter(None, hosts))),
@@ -394,12 +403,14 @@ class Losses(Part):
     # The table
 
     def _forget_old(self, state: State) -> None:
-        now_ms = state.at_ms if self._times is None else state.clock_ms
-        for _ in range(min(EXPIRIES_MAX, len(self._by_service))):
-            oldest = next(iter(self._by_service.values()))
-            if now_ms - self._lost_ms(oldest) < RETENTION_MS:
-                return
-            service_id = oldest.key.service_id
+        if state.log_format >= formats.SERVICE_AGES:
+            due = self._deadlines.due(state.clock_ms)
+        else:
+            now_ms = state.at_ms if self._times is None else state.clock_ms
+            oldest = islice(self._by_service.values(), retention.EXPIRIES_MAX)
+            expired = takewhile(lambda each: now_ms - self._lost_ms(each) >= RETENTION_MS_MIN, oldest)
+            due = [each.key.service_id for each in expired]
+        for service_id in due:
             if service_id in self._catalog.copies.failover_counts and self._is_suspendable(service_id, state):
                 self._restart_retention(service_id, state)
             else:
@@ -436,6 +447,12 @@ class Losses(Part):
             self.dismissals.withdraw(loss.key.service_id)
         if self._times is not None:
             self._times.lost_ms[loss.key.service_id] = lost_ms
+            self._schedule([loss])
+
+    def _schedule(self, losses: Iterable[ServiceLoss]) -> None:
+        for loss in losses:
+            ends_ms = self._lost_ms(loss) + retention_ms(loss.lifetime_s, formats.SERVICE_AGES)
+            self._deadlines.put(loss.key.service_id, ends_ms)
 
     def _put(self, loss: ServiceLoss) -> None:
         self._count(self._by_service.get(loss.key.service_id), -1)
@@ -446,6 +463,7 @@ class Losses(Part):
         self._count(self._by_service.pop(service_id, None), -1)
         if self._times is not None:
             self._times.lost_ms.pop(service_id, None)
+            self._deadlines.discard(service_id)
 
     def _count(self, loss: ServiceLoss | None, sign: int) -> None:
         if loss is not None:
@@ -456,7 +474,7 @@ class Losses(Part):
     # Digests and snapshots
 
     def digest(self, state: State) -> Mapping[str, object]:
-        values: dict[str, object] = {"losses": (self.checksum, len(self._lifetimes), self._dropped_at_ms)}
+        values: dict[str, object] = {"losses": (self.checksum, len(self._lifetimes.by_service), self._dropped_at_ms)}
         if (times := self._times) is not None:
             values["loss-times"] = times.inherited_until_ms, times.dropped_ms, sum(times.lost_ms.values()) % 2**64
         if self.dismissals.by_service:
@@ -464,19 +482,22 @@ class Losses(Part):
         return values
 
     def freeze(self, state: State) -> Section:
-        head = self._dropped_at_ms, len(self._by_service), len(self._lifetimes)
+        head = self._dropped_at_ms, len(self._by_service), len(self._lifetimes.by_service)
         times = [] if self._times is None else [replace(self._times, lost_ms=self._times.lost_ms.copy())]
         dismissals = list(self.dismissals.by_service.items())
         tail = [len(dismissals), *dismissals] if state.log_format >= formats.OUTAGES else []
-        return Section(chain([head], list(self._by_service.values()), self._lifetimes.copy().items(), times, tail))
+        return Section(
+            chain([head], list(self._by_service.values()), self._lifetimes.by_service.copy().items(), times, tail)
+        )
 
     def restore(self, reader: SectionReader, state: State) -> None:
         self._dropped_at_ms, loss_count, lifetime_count = reader.row(tuple[int | None, int, int])
         for _ in range(loss_count):
             self._put(reader.row(ServiceLoss))
-        self._lifetimes = dict(reader.row(tuple[str, _Lifetime]) for _ in range(lifetime_count))
+        self._lifetimes.by_service = dict(reader.row(tuple[str, Lifetime]) for _ in range(lifetime_count))
         if state.log_format >= formats.RETENTION_ON_LEASE_CLOCK:
             self._times = reader.row(_LeaseTimes)
+            self._schedule(self._by_service.values())
         if state.log_format >= formats.OUTAGES:
             for _ in range(reader.row(int)):
                 self.dismissals.add(*reader.row(tuple[str, Dismissal]))

@@ -23,8 +23,8 @@ from artemis.consul.registrations import CatalogNode, Check
 from artemis.coordination.commands import SetElection
 from artemis.leases.overload import ReportOverload
 from artemis.model import ForeignRegistration, InstanceKey
-from artemis.outages.interruptions import RETENTION_MS
 from artemis.outages.losses import DismissLosses
+from artemis.outages.retention import RETENTION_MS_MIN
 from artemis.part import StateLimits
 from artemis.traffic import sweep
 from artemis.traffic.model import Target
@@ -63,7 +63,7 @@ def expected_interruption(story, clock_ms):
         last = next((each for each in later if each.key == last.key and each.what in removals), None)
         if last is None or not last.was_only_failing:
             return None
-    if last.what in ("expired", "check-removed", "crashed") and clock_ms - last.clock_ms < RETENTION_MS:
+    if last.what in ("expired", "check-removed", "crashed") and clock_ms - last.clock_ms < RETENTION_MS_MIN:
         return last.key, last.what
     return None
 
@@ -127,7 +127,7 @@ class Run:
         elif event == "dismiss":
             self.apply(DismissLosses((self.random.choice(SERVICES),)))
         elif event == "wait":
-            (wait_ms,) = self.random.choices([1_000, 6_000, 12_000, RETENTION_MS // 2], [5, 10, 5, 2])
+            (wait_ms,) = self.random.choices([1_000, 6_000, 12_000, RETENTION_MS_MIN // 2], [5, 10, 5, 2])
             for member in self.members:
                 member.clock_ms += wait_ms
             self.apply()

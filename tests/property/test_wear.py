@@ -21,7 +21,7 @@ from artemis.deduplication import RequestId
 from artemis.keys import gaps
 from artemis.keys import tombstones as key_tombstones
 from artemis.leases import queues
-from artemis.outages import dismissals, interruptions, losses
+from artemis.outages import dismissals, interruptions, lifetimes, losses
 from artemis.outcomes import Aborted, Refused, Shortfall
 from artemis.part import StateLimits
 from artemis.teams import accounts
@@ -47,6 +47,7 @@ LOWERED = (
     (index, "DEPARTURES_MAX", 20),
     (losses, "ROWS_MAX", 20),
     (interruptions, "BYTES_MAX", 20 * interruptions.ROW_BYTES_MIN),
+    (lifetimes, "BYTES_MAX", 20 * lifetimes.ROW_BYTES_MIN),
     (dismissals, "BYTES_MAX", 20 * dismissals.ROW_BYTES_MIN),
     (checks, "JOURNAL_MAX", 20),
     (ownership, "_RECENT_SETS_MAX", 20),

@@ -52,6 +52,7 @@ from artemis.coordination.commands import (
 )
 from artemis.coordination.model import CheckTie, CoordinationQuota, SessionTerms
 from artemis.keys.model import ApplyVerbs, DeleteKey, DeletePrefix, KeyVerb, PutKey, WriteKeys
+from artemis.keys.part import ForceRelease
 from artemis.keys.versions import (
     KeyVersionSettings,
     PurgeKey,
@@ -228,6 +229,7 @@ def locks(name, registry):
     yield Release(name, name)
     yield Revoke(name)
     yield CloseSession(name)
+    yield ForceRelease(name)
     yield unregister(holder)
 
 

@@ -89,7 +89,7 @@ class SessionRoutes:
     async def destroy(self, request: ApiRequest) -> ApiResponse:
         session_id, write = _session_id(request), self._coordination.write(request)
         await self._coordination.retrying(
-            write.call.deadline, lambda: self._deps.layer.sessions.close(write.call, session_id)
+            write.call.deadline, lambda: self._deps.layer.sessions.close(write.call, session_id, is_consul_api=True)
         )
         return self._coordination.respond(b"true")
 

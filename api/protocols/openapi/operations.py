@@ -490,8 +490,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "listLostServices",
             "List the services that have lost all instances",
-            "Services that were lost in the last hour and whose id contains `text`, the longest-lived "
-            "first, paginated.",
+            "The lost services whose id contains `text`, the longest-lived first, paginated.",
             response("LostServiceList", services=list[LostService], next=schemas.Next),
             {"services": []},
             ("text", "service", "team", "interrupted", "after", "limit", *_READ),

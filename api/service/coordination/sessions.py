@@ -25,6 +25,7 @@ from artemis.coordination.commands import CloseSession, OpenSession
 from artemis.coordination.model import Session, SessionTerms, elected_service
 from artemis.deduplication import RequestId
 from artemis.errors import InvalidInput
+from artemis.keys.part import ForceRelease
 from artemis.outcomes import Coordinated, SessionOpened
 
 
@@ -82,12 +83,18 @@ class SessionService:
             raise SessionNotFound
         return self.describe(session_id)
 
-    async def close(self, call: CallContext, session_id: str) -> bool:
+    async def close(self, call: CallContext, session_id: str, *, is_consul_api: bool = False) -> bool:
         """End a session. Returns whether it existed."""
         call.describe = lambda: {"session": session_id}
-        if await self.find(call, session_id) is None:
+        if (session := await self.find(call, session_id)) is None:
             return False
-        return (await commit(self._node, call, CloseSession(session_id), Coordinated)).took_effect
+        command = CloseSession(session_id)
+        # The client of a Consul session would use Consul's API, and its own token.
+        is_own_client = is_consul_api and session.creator == _owner_of(call.principal)
+        is_forced = session.terms is not None and not is_own_client
+        if is_forced and self._node.registry.log_format >= ForceRelease.since_format:
+            command = ForceRelease(session_id)
+        return (await commit(self._node, call, command, Coordinated)).took_effect
 
     async def watch(self, call: CallContext, session_id: str, since: Since, wait: Wait) -> SessionInfo:
         """Return a session once it has changed after revision ``since``, or when ``wait`` is over."""

@@ -28,6 +28,7 @@ from artemis.api.service.history.model import (
     REVISION,
     ActionId,
     DeletedToken,
+    DismissalEvent,
     Event,
     FieldChange,
     Flag,
@@ -47,7 +48,10 @@ from artemis.changes import InstanceChange
 from artemis.common.sorted_names import common_prefix
 from artemis.coordination.primaries import ElectionObservation
 from artemis.keys.model import RECEIPTS, KeysChanged
+from artemis.keys.part import ForcedReleaseObservation
 from artemis.model import Instance, InstanceHealth, Record
+from artemis.outages.dismissals import DismissalEventObservation
+from artemis.outages.losses import CrashObservation
 
 PUBLIC_METADATA = ("version", "weight")
 """The metadata whose values events show."""
@@ -185,6 +189,36 @@ def keys_row(change: KeysChanged) -> Row:
     prefix = common_prefix(min(keys, default=""), max(keys, default=""))
     event = KeyEvent(name, prefix, len(keys), change.revision, change.address, change.actor)
     return Row(change.at_ms, REVISION, change.revision, Flag.KEYS, event)
+
+
+def crash_row(observed: CrashObservation, at_ms: int) -> Row:
+    """The event for a crash that has removed no instance."""
+    key = observed.key
+    event = InstanceEvent(
+        event="crashed",
+        region_id=key.region_id,
+        zone_id=None,
+        service_id=key.service_id,
+        instance_id=key.instance_id,
+        ip=None,
+        address=observed.address,
+        in_traffic=False,
+        serving=observed.serving,
+        actor=observed.actor,
+        detail=crashes.describe(observed.crash),
+    )
+    return Row(at_ms, REVISION, observed.revision, Flag.LOCAL_INSTANCES, event)
+
+
+def action_event(observed: object) -> DismissalEvent | KeyEvent | None:
+    """The event for an action of an operator that the operation log lacks. None for any other observation."""
+    match observed:
+        case DismissalEventObservation(service_id, address, actor):
+            return DismissalEvent("dismissed", service_id, address, actor)
+        case ForcedReleaseObservation(keys, revision, address, actor):
+            return KeyEvent("lock-forced", common_prefix(keys[0], keys[-1]), len(keys), revision, address, actor)
+        case _:
+            return None
 
 
 def token_event(observed: TokenObservation) -> TokenEvent | None:

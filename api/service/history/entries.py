@@ -10,8 +10,16 @@ from msgspec import Struct
 from artemis.access.tokens import TokenObservation
 from artemis.api.service.history.actions import ActionRow, RouteNames, action_rows, route_names
 from artemis.api.service.history.causes import Action, Registrants
-from artemis.api.service.history.conversion import ChangeContext, instance_row, keys_row, primary_event, token_event
-from artemis.api.service.history.model import ENTRY, Flag, OperatorEvent, Row
+from artemis.api.service.history.conversion import (
+    ChangeContext,
+    action_event,
+    crash_row,
+    instance_row,
+    keys_row,
+    primary_event,
+    token_event,
+)
+from artemis.api.service.history.model import ENTRY, Event, Flag, OperatorEvent, Row
 from artemis.api.service.history.outages.model import Transition
 from artemis.api.service.history.outages.transitions import EntryTransitions
 from artemis.api.service.history.serving import Buckets, Step, step_of
@@ -22,10 +30,11 @@ from artemis.coordination.primaries import ElectionObservation
 from artemis.history.observations import EntryEnd, InstanceObservation, OperationObservation
 from artemis.keys.model import KeysChanged
 from artemis.outages.dismissals import DismissalObservation
+from artemis.outages.losses import CrashObservation
 from artemis.traffic.model import LinkChange
 
 ENTRY_EVENTS_MAX = 100_000
-"""More than the changes of tokens and elections that one log entry can have. Part of the numbers of their events."""
+"""More than the events without a revision that one log entry can have. Part of the numbers of their events."""
 
 
 class _Entry(Struct):
@@ -129,7 +138,9 @@ class BatchConversion:
     def _note_replayed(self, entry: _Entry, actions: dict[int, ActionRow], unserved: set[str]) -> None:
         transitions, session = EntryTransitions(self._session.serving), self._session
         for each in entry.observations:
-            if not isinstance(each, Step):
+            if isinstance(each, CrashObservation):
+                transitions.note_crash(crash_row(each, entry.end.at_ms))
+            elif not isinstance(each, Step):
                 self._note_operator(each, entry, actions, transitions)
             elif each.service_id in unserved:
                 observed = each.observed
@@ -153,6 +164,9 @@ class BatchConversion:
                 yield keys_row(each)
             elif isinstance(each, TokenObservation):
                 self.registrants.note_token(each, entry.end.at_ms)
+            elif isinstance(each, CrashObservation):
+                transitions.note_crash(row := crash_row(each, entry.end.at_ms))
+                yield row
             else:
                 self._note_operator(each, entry, actions, transitions)
         self.transitions += transitions
@@ -188,17 +202,17 @@ def _is_about_weights(observation: object) -> bool:
 
 
 def _unnumbered_rows(entry: _Entry) -> list[Row]:
-    """The events of tokens and elections, which have no revision."""
+    """The events of tokens, elections, dismissals and forced locks, which have no revision of their own."""
     if not (others := entry.others()):
         return []
     elections: defaultdict[str, list[ElectionObservation]] = defaultdict(list)
     for each in others:
         if isinstance(each, ElectionObservation):
             elections[each.service_id].append(each)
-    tokens = [token_event(each) for each in others if isinstance(each, TokenObservation)]
-    primaries = [primary_event(each[0], each[-1]) for each in elections.values()]
-    first = entry.end.index * ENTRY_EVENTS_MAX
-    at_ms = entry.end.at_ms
-    rows = [Row(at_ms, ENTRY, number, Flag.TOKENS, event) for number, event in enumerate(tokens, first) if event]
-    numbered = enumerate(primaries, first + len(tokens))
-    return rows + [Row(at_ms, ENTRY, number, Flag.PRIMARIES, event) for number, event in numbered if event]
+    events: list[tuple[Flag, Event | None]] = [
+        *[(Flag.TOKENS, token_event(each)) for each in others if isinstance(each, TokenObservation)],
+        *[(Flag.PRIMARIES, primary_event(each[0], each[-1])) for each in elections.values()],
+        *[(Flag.ACTIONS, event) for event in map(action_event, others) if event],
+    ]
+    numbered = enumerate(events, entry.end.index * ENTRY_EVENTS_MAX)
+    return [Row(entry.end.at_ms, ENTRY, number, flag, event) for number, (flag, event) in numbered if event]

@@ -11,6 +11,7 @@ from artemis.api.service.event_filters import EventFilter
 from artemis.api.service.history import schema
 from artemis.api.service.history.model import (
     NO_FLAGS,
+    DismissalEvent,
     Event,
     Flag,
     InstanceEvent,
@@ -128,8 +129,12 @@ class Matcher:
             case PolicyEvent():
                 applies = not query.instance_id and not self._is_import  # no policy applies to an import
                 return applies and (event.service_id is None or query.selects_service(event.service_id))
+            case DismissalEvent():
+                return query.selects_service(event.service_id) and not query.instance_id
             case PrimaryEvent():
                 return query.selects_service(event.service_id)
+            case KeyEvent() if query.service_id and not query.optional_categories & Flag.KEYS:
+                return False  # a forced lock is an action, but belongs to no service
             case KeyEvent():
                 # Of several keys, an event has only the common prefix, so any of them may contain the text.
                 may_contain = event.keys > 1 or query.key_text in canonical(event.key)

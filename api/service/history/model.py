@@ -1,7 +1,8 @@
 """The events of the history, as they are stored.
 
 The database holds each event as a JSON array, so add fields only at the end, with a default. The numbers of the sources
-and of the flags are stored too.
+and of the flags are stored too. A release takes an event that it does not know for damage, so record a new kind only
+from the log format that rules out a rollback.
 """
 
 from __future__ import annotations
@@ -17,8 +18,8 @@ from artemis.traffic.model import Target
 
 RuleEventName = Literal["rule-changed", "rule-staged", "rule-released", "rule-rolled-back", "rule-deleted"]
 PolicyEventName = Literal["policy-set", "policy-deleted"]
-InstanceEventName = Literal["registered", "changed", "removed", Cause]
-KeyEventName = Literal["keys-written", "keys-deleted", "keys-changed"]
+InstanceEventName = Literal["registered", "changed", "removed", "crashed", Cause]
+KeyEventName = Literal["keys-written", "keys-deleted", "keys-changed", "lock-forced"]
 TokenEventName = Literal["token-created", "token-changed", "token-rotated", "token-deleted"]
 PrimaryEventName = Literal["election-started", "election-ended", "primary-changed"]
 LeaderEventName = Literal["leader-elected", "leader-found", "leader-lost"]
@@ -26,6 +27,7 @@ EventName = Literal[
     InstanceEventName,
     "pull-out",
     "bring-back",
+    "dismissed",
     RuleEventName,
     PolicyEventName,
     KeyEventName,
@@ -112,7 +114,7 @@ class _Event(Struct, frozen=True, array_like=True, omit_defaults=True, gc=False)
 
 
 class InstanceEvent(_Event, frozen=True, tag=1):
-    """A registration, change or removal."""
+    """A registration, change or removal. ``crashed``: a crash has interrupted the service, but removed no instance."""
 
     event: InstanceEventName
     region_id: str | None
@@ -175,7 +177,7 @@ class PolicyEvent(_Event, frozen=True, tag=4):
 
 
 class KeyEvent(_Event, frozen=True, tag=5):
-    """One write of keys. ``key`` is the common prefix if there are several."""
+    """One write of keys, or an operator's release of Consul locks. ``key`` is the common prefix of several keys."""
 
     event: KeyEventName
     key: str
@@ -214,7 +216,26 @@ class LeaderEvent(_Event, frozen=True, tag=8):
     actor: None = None
 
 
-Event = InstanceEvent | OperatorEvent | RuleEvent | PolicyEvent | KeyEvent | TokenEvent | PrimaryEvent | LeaderEvent
+class DismissalEvent(_Event, frozen=True, tag=9):
+    """An operator has dismissed the outage of a service."""
+
+    event: Literal["dismissed"]
+    service_id: str
+    address: str | None
+    actor: Actor | None = None
+
+
+Event = (
+    InstanceEvent
+    | OperatorEvent
+    | RuleEvent
+    | PolicyEvent
+    | KeyEvent
+    | TokenEvent
+    | PrimaryEvent
+    | LeaderEvent
+    | DismissalEvent
+)
 
 
 class Row(Struct, frozen=True, array_like=True, gc=False):

@@ -128,7 +128,7 @@ ACTIONS_ON: Final = "a"
 """Actions have subjects of their own, so that the changes of a busy service do not evict them."""
 KEYS_IN: Final = "k"
 WIDE_ACTIONS: Final = "w"
-"""Actions on machines, on whole zones and on the failover of all services."""
+"""Actions on machines, on whole zones, on Consul locks and on the failover of all services."""
 ALL_TOKENS: Final = "t"
 ALL_LEADERS: Final = "l"
 
@@ -202,7 +202,7 @@ def subject_of(event: Event) -> str:
     if isinstance(event, InstanceEvent):
         return subject(INSTANCES_OF, canonical(event.service_id))
     if isinstance(event, KeyEvent):
-        return subject(KEYS_IN, folder_of(event.key))
+        return WIDE_ACTIONS if event.event == "lock-forced" else subject(KEYS_IN, folder_of(event.key))
     if isinstance(event, TokenEvent):
         return ALL_TOKENS
     if isinstance(event, LeaderEvent):

@@ -70,7 +70,7 @@ class OutageReport:
         seen: set[InstanceKey] = set()
         for row in await self._latest_rows(canonical(service), canonical(instance)):
             event = row.event
-            if not isinstance(event, InstanceEvent) or (key := _key_of(event)) in seen:
+            if not isinstance(event, InstanceEvent) or event.event == "crashed" or (key := _key_of(event)) in seen:
                 continue
             seen.add(key)
             if event.event in ("expired", "unregistered", "check-removed"):
@@ -100,7 +100,8 @@ class OutageReport:
         for row in stored.found.rows:
             if isinstance(row.event, InstanceEvent) and not any(gap.ends_after(row) for gap in extent.gaps):
                 cause = await self._cause(service_id, row.event)
-                return Finding("outage", f"None has served since {format_time(row.at)}, when {cause}")
+                text = f"None has served since {format_time(row.at)}, when {cause}"
+                return Finding("outage", text + self._later_crash(service_id, row.at))
         if not extent.detailed_since_ms:
             return Finding("outage", "None has ever served.")
         return Finding(
@@ -108,6 +109,13 @@ class OutageReport:
             f"None has served since {format_time(extent.detailed_since_ms)} or earlier. This member's history"
             " is incomplete before then; another member may know more.",
         )
+
+    def _later_crash(self, service_id: str, since_ms: int) -> str:
+        """A further sentence if the service pages for a crash after its outage began, or else nothing."""
+        found = self._node.registry.interruptions.find(service_id)
+        if found is None or found.because != "crashed" or found.at_ms <= since_ms:
+            return ""
+        return f" Then {shown(found.key.instance_id)} crashed, at {format_time(found.at_ms)}."
 
     async def _cause(self, service_id: str, event: InstanceEvent) -> str:
         text = f"the last one, {shown(event.instance_id)}, {_CAUSES.get(event.event, 'changed')}"

@@ -2,6 +2,7 @@
 
 import pytest
 
+from artemis import formats
 from artemis.api.service.history.conversion import instance_row, removal_row
 from tests.support.console import Console
 from tests.support.http import pull_out
@@ -81,3 +82,50 @@ def test_interrupted_services_are_listed_on_request_and_can_be_dismissed():
     response = console.api.post("/api/lost-services/dismiss", {"service_ids": ["Crashed", "other"]})
     assert response.json()["dismissed"] == ["crashed"]
     assert interrupted(console.api) == {"half-drained"}
+
+
+def crash_before_listening(api, name="db-1"):
+    body = {"instances": [{**at("lab", "orders").to_dict(), "instance_id": name, "expected_revision": 0}]}
+    assert api.post("/api/registry/unregister", body, x_artemis_crash="3").status_code == 200
+
+
+def test_a_crash_before_the_registration_turns_an_orderly_period_into_a_failure():
+    linked = LinkedNode()
+    linked.add(at("lab", "orders"))
+    crash_before_listening(linked.api)
+    assert (linked.node.registry.instance_count, interrupted(linked.api)) == (1, set())
+    unregister(linked.api, None)
+    assert linked.api.get("/api/outages").json()["outages"] == []
+
+    linked.wait(5_000)
+    for _ in range(3):
+        crash_before_listening(linked.api, "db-2")
+    assert interrupted(linked.api) == {"orders"}
+    (outage,) = linked.api.get("/api/outages").json()["outages"]
+    assert (outage["orderly"], outage["event"]["event"], "until" in outage) == (False, "unregistered", False)
+    events = linked.api.get("/api/history?service=orders").json()["events"]
+    assert [(each["event"], each["instance_id"], each.get("detail")) for each in events] == [
+        ("crashed", "db-2", "crashed with exit status 3"),
+        ("unregistered", "db-1", None),
+        ("registered", "db-1", None),
+    ]
+    assert "Then 'db-2' crashed" in why(linked.api)[1]
+    assert "crashed with exit status 3" in linked.api.get("/ui/history?service=orders").text
+
+    linked.add(at("lab", "orders"))
+    assert (interrupted(linked.api), linked.api.get("/api/outages?ongoing=true").json()["outages"]) == (set(), [])
+
+
+@pytest.mark.parametrize("reason", ["never served", "served long ago", "dismissed", "previous format"])
+def test_a_crash_before_the_registration_can_stay_quiet(reason):
+    linked = LinkedNode(log_format=formats.EARLY_CRASHES - (reason == "previous format"))
+    linked.add(at("lab", "orders", status="starting" if reason == "never served" else "up"))
+    unregister(linked.api, None)
+    if reason == "served long ago":
+        linked.cluster.advance(3_600_001)
+    elif reason == "dismissed":
+        linked.api.post("/api/lost-services/dismiss", {"service_ids": ["orders"]})
+    revision = linked.revision
+    crash_before_listening(linked.api)
+    assert (interrupted(linked.api), linked.revision) == (set(), revision)
+    assert linked.api.get("/api/outages").json()["outages"] == []

@@ -95,7 +95,7 @@ def rank_lost_services_by_time_alone(patch: pytest.MonkeyPatch) -> None:
     Named("property/test_wall_clocks.py::test_the_same_log_retains_the_same_data_under_any_wall_clocks"),
 )
 def forget_losses_by_the_wall_clock(patch: pytest.MonkeyPatch) -> None:
-    rewrite(patch, Losses._forget_old, "now_ms - self._lost_ms(oldest)", "state.at_ms - oldest.at_ms")
+    rewrite(patch, Losses._forget_old, "self._deadlines.due(state.clock_ms)", "self._deadlines.due(state.at_ms)")
 
 
 @mutant("P9", "interruptions.Interruptions.on_failing", INTERRUPTIONS_MODEL)

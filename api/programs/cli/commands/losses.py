@@ -19,7 +19,7 @@ BATCH_SIZE = 100
 @single_option("--team", metavar="TEAM", help="Only the services of this team; - for those without a team.")
 @click.option("--interrupted", is_flag=True, help="Instead, list the services whose last serving instance has failed.")
 def lost(text: str, team: str | None, interrupted: bool) -> None:
-    """List the services that lost all their instances within the last hour. TEXT filters them by name.
+    """List the services that have lost all their instances. TEXT filters them by name.
 
     LIVED is the time from the service's first registration to its last sign of life; the longest-lived come first. PEAK
     is the most instances that it had.

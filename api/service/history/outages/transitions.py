@@ -29,24 +29,33 @@ from artemis.outages.dismissals import Dismissal, DismissalObservation
 from artemis.registry import Registry
 
 REMOVED_MS_MAX = 24 * 3_600_000
-"""After a gap, a service without instances gets a period only if its last one left this recently. The state keeps
-tombstones for months, mostly of services that were retired."""
+"""After a gap, a service without instances gets a period only if it is interrupted, or its last one left this
+recently. The state keeps tombstones for months, mostly of services that were retired."""
 
 
 class EntryTransitions:
-    """Collects the transitions of one log entry: its dismissals, and at most one other for each service."""
+    """Collects the transitions of one log entry: its dismissals and crashes, and at most one other for each service."""
 
     def __init__(self, serving: ServingCounts) -> None:
         """``serving`` must have advanced to the end of the entry."""
         self._serving = serving
         self._by_service: dict[str, Transition] = {}
-        self._dismissals: list[Transition] = []
+        self._reports: list[Transition] = []
 
     def __iter__(self) -> Iterator[Transition]:
-        return iter(sorted([*self._by_service.values(), *self._dismissals], key=attrgetter("revision")))
+        return iter(sorted([*self._by_service.values(), *self._reports], key=attrgetter("revision")))
 
     def note_dismissal(self, observed: DismissalObservation) -> None:
-        self._dismissals.append(Transition.of_dismissal(observed.service_id, observed.revision, observed.dismissal))
+        self._reports.append(Transition.of_dismissal(observed.service_id, observed.revision, observed.dismissal))
+
+    def note_crash(self, row: Row) -> None:
+        """Consider the event of a crash that has removed no instance. It makes the open period a failure."""
+        event = row.event
+        assert isinstance(event, InstanceEvent)
+        # Only services with changes are counted. The number of the others is the same as at the crash.
+        if not self._serving.get(event.service_id, event.serving):
+            name = stored_name(event.service_id)
+            self._reports.append(Transition(name, row.number, row.at, Kind.FAILURE, to_json(row)))
 
     def note(self, step: Step, row: Row, action: Action | None) -> None:
         """Consider a change of a service that nothing served before or after the entry, with its event and cause."""
@@ -83,6 +92,8 @@ class Services(NamedTuple):
     """Those that have instances, of which none serves."""
     served: set[str]
     imported: set[str]
+    interrupted: set[str]
+    """Their outage is a failure, even if it began with an orderly stop."""
     dismissals: dict[str, Dismissal]
     oldest_failover_revision: int
     """The state retains all changes of failover instances after this revision."""
@@ -94,9 +105,9 @@ class Services(NamedTuple):
         served = set(filter(registry.serving_count, service_ids))
         views = [registry.frozen_service(each) for each in service_ids if each not in served]
         dismissals = registry.losses.dismissals.by_service.copy()
-        return cls(
-            list(filter(None, views)), served, set(imported), dismissals, registry.oldest_revision(("failover",))
-        )
+        interrupted = registry.interruptions.service_ids()
+        oldest_revision = registry.oldest_revision(("failover",))
+        return cls(list(filter(None, views)), served, set(imported), interrupted, dismissals, oldest_revision)
 
 
 class GapSurvey:
@@ -149,9 +160,10 @@ class GapSurvey:
         removal = self._removals.pop(service_id, None)
         await self._slicer.spend()
         if view.revision <= self._before.revision:
-            self.unchanged.append(stored_name(service_id))
+            self._continue(service_id)
             return
         has_lost = removal is not None and removal.revision > self._before.revision and _is_loss(removal)
+        has_lost |= service_id in self._services.interrupted
         has_failed = has_lost or bool(await faulty_count(view, self._slicer))
         is_drain = not has_failed and any(_is_pulled_out(record, view) for record in view)
         kind = Kind.of(is_imported=service_id in self._services.imported, is_orderly=not (has_failed or is_drain))
@@ -159,12 +171,19 @@ class GapSurvey:
 
     def _survey_removed(self, service_id: str, removal: Tombstone) -> None:
         failover_revision = self._failover_revisions.get(service_id, self._services.oldest_failover_revision)
+        is_interrupted = service_id in self._services.interrupted
         # Before log format 9, a tombstone has no revision.
         if removal.revision and max(removal.revision, failover_revision) <= self._before.revision:
-            self.unchanged.append(stored_name(service_id))
-        elif removal.at_ms >= self._after.at_ms - REMOVED_MS_MAX:
-            kind = Kind.FAILURE if _is_loss(removal) else Kind.ORDERLY
+            self._continue(service_id)
+        elif is_interrupted or removal.at_ms >= self._after.at_ms - REMOVED_MS_MAX:
+            kind = Kind.FAILURE if is_interrupted or _is_loss(removal) else Kind.ORDERLY
             self._begin(service_id, kind, removal_row(removal) if failover_revision <= removal.revision else None)
+
+    def _continue(self, service_id: str) -> None:
+        """Keep the period of a service without changes in the gap. A crash may still have made it a failure."""
+        self.unchanged.append(stored_name(service_id))
+        if service_id in self._services.interrupted:
+            self._begin(service_id, Kind.FAILURE, None)
 
     def _begin(self, service_id: str, kind: Kind, row: Row | None, *, is_drain: bool = False) -> None:
         ordinal, notes = len(self.transitions) + 1, Notes(self._services.dismissals.get(service_id), is_drain)

@@ -13,7 +13,7 @@ from artemis.api.service.history import recorder, serving
 from artemis.api.service.history.outages import queries as outage_queries
 from artemis.api.service.history.outages import table as outage_table
 from artemis.api.service.history.outages.model import Kind
-from artemis.catalog.commands import Register, Registration, Unregister
+from artemis.catalog.commands import Register, Registration, Unregister, UnregisterCrashed
 from artemis.commands import Proposal, encode_entry, encode_proposal
 from artemis.outages.losses import DismissLosses
 from artemis.part import StateLimits
@@ -257,6 +257,18 @@ async def test_a_gap_ends_only_the_periods_of_services_that_may_have_changed(mem
     assert await member.outages(has_orderly=True, limit=1) == page.outages
     register(member, *found)
     assert all(each.until_ms for each in await member.outages(has_orderly=True))
+
+
+async def test_a_crash_in_a_gap_makes_an_orderly_period_a_failure(member, monkeypatch):
+    register(member, "before", "within", "stopped")
+    unregister(member, "before", "stopped")
+    await member.sync()
+    with monkeypatch.context() as patch:
+        patch.setattr(recorder, "QUEUE_BYTES_MAX", 0)
+        unregister(member, "within")
+        apply(member, UnregisterCrashed((at("lab", "before").key, at("lab", "within").key), crash="1"))
+    found = {each.service_id: (each.kind, each.is_start_unknown) for each in await member.outages(has_orderly=True)}
+    assert found == {"before": (Kind.FAILURE, False), "within": (Kind.FAILURE, True), "stopped": (Kind.ORDERLY, False)}
 
 
 async def test_a_restore_lists_each_outage_once(member, tmp_path):

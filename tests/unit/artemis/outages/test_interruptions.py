@@ -9,8 +9,9 @@ from artemis import formats, snapshot
 from artemis.api.service.outages.lost_services import service_findings
 from artemis.catalog.commands import UnregisterCrashed
 from artemis.outages import interruptions
-from artemis.outages.interruptions import RETENTION_MS, ROW_BYTES_MIN
+from artemis.outages.interruptions import ROW_BYTES_MIN
 from artemis.outages.losses import DismissLosses
+from artemis.outages.retention import RETENTION_MS_MIN
 from artemis.teams.fairness import fair_shares
 from artemis.teams.model import Team
 from artemis.teams.part import EditTeams
@@ -72,21 +73,25 @@ def test_the_instance_that_served_last_interrupts_although_its_check_has_hidden_
 
 @pytest.mark.parametrize("state", ["drained", "standby", "starting", "failed earlier", "failed and drained"])
 @pytest.mark.parametrize("removal", ["expiry", "crash"])
-def test_removing_an_instance_that_did_not_serve_never_interrupts(state, removal):
-    replica, other = CheckedReplica(), instance(instance_id="other")
+@pytest.mark.parametrize("log_format", [formats.EARLY_CRASHES - 1, formats.EARLY_CRASHES])
+def test_an_instance_that_did_not_serve_interrupts_only_by_a_crash_after_another_served(state, removal, log_format):
+    replica, other = CheckedReplica(log_format=log_format), instance(instance_id="other")
     if state == "failed earlier":
         replica.add(other)
+    if state == "drained":
+        replica.propose(pull_out(machine(LAST)))
     checks = [TTL] if state == "starting" else [CHECK]
     replica.add(LAST.replace(status="starting" if state == "standby" else "up"), *checks, ttl_ms=5_000)
     if state.startswith("failed"):
         replica.report(LAST, "failing")
-    if state.endswith("drained"):
+    if state == "failed and drained":
         replica.propose(pull_out(machine(LAST)))
     replica.propose(unregister(other))
     if removal == "crash":
         replica.propose(crash(LAST))
     wait(replica, 6_000)
-    assert (replica.registry.instance_count, interrupted(replica)) == (0, {})
+    interrupts = (state, removal, log_format) == ("failed earlier", "crash", formats.EARLY_CRASHES)
+    assert (replica.registry.instance_count, interrupted(replica)) == (0, {"orders": "crashed"} if interrupts else {})
 
 
 def test_only_the_crash_of_the_last_serving_instance_interrupts():
@@ -104,8 +109,8 @@ ENDINGS = {
     "registration": (lambda replica: replica.register(LAST), True),
     "bring-back": (lambda replica: replica.propose(bring_back(machine(DRAINED))), True),
     "dismissal": (lambda replica: replica.propose(DismissLosses(("orders",))), True),
-    "an hour": (lambda replica: wait(replica, RETENTION_MS), True),
-    "almost an hour": (lambda replica: wait(replica, RETENTION_MS - 1), False),
+    "an hour": (lambda replica: wait(replica, RETENTION_MS_MIN), True),
+    "almost an hour": (lambda replica: wait(replica, RETENTION_MS_MIN - 1), False),
     "a standby": (lambda replica: replica.register(LAST.replace(status="starting")), False),
     "a starting check": (lambda replica: replica.add(LAST, TTL), False),
     "a cleanup": (lambda replica: replica.propose(unregister(LAST, DRAINED)), False),
@@ -187,7 +192,7 @@ def test_a_flood_displaces_neither_another_team_nor_an_established_service(monke
         assert sum(max(len(name), ROW_BYTES_MIN) for name in interrupted(replica)) <= interruptions.BYTES_MAX
     assert {"orders", "job-scheduler"} < interrupted(replica).keys()
     assert [each.code for each in service_findings(replica.registry, 0)] == ["losses-dropped"]
-    wait(replica, RETENTION_MS)
+    wait(replica, RETENTION_MS_MIN + 1)
     assert (list(service_findings(replica.registry, 0)), replica.registry.clock_needed) == ([], False)
 
 
