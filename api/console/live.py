@@ -46,7 +46,9 @@ class ChangeNotifier:
         """Return a fingerprint of everything that pages show: the revision and a hash of the node's status."""
         status, registry = self._node.status(), self._node.registry
         age = 0 if status.known_leader else status.apply_lag_ms // AGE_STEP_MS
-        unhealthy = [(peer.node_id, peer.connected) for peer in status.peers if not (peer.connected and peer.serves)]
+        unhealthy = [
+            (peer.node_id, peer.connected, peer.serves) for peer in status.peers if not (peer.connected and peer.serves)
+        ]
         summary = (
             status.leader_id,
             status.known_leader,

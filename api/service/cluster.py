@@ -23,6 +23,8 @@ from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from artemis.model import Member
 from artemis.registry import FrozenState
 
+Contact = Literal["responding", "silent", "unreachable", "unknown"]
+
 
 class MemberHealth(NamedTuple):
     """Whether a member serves writes and reads. A flag is None if it is unknown."""
@@ -54,8 +56,24 @@ def health_of(status: NodeStatus) -> dict[str, MemberHealth]:
 
 def healthy_peers(status: NodeStatus) -> list[str]:
     """The other members that are healthy, as far as the node whose ``status`` is given can tell."""
-    health = health_of(status)
-    return [peer.node_id for peer in status.peers if health[peer.node_id] == _REPORTED[True]]
+    contacts = contacts_of(status)
+    return [peer.node_id for peer in status.peers if contacts[peer.node_id] == "responding" and peer.serves]
+
+
+def contacts_of(status: NodeStatus) -> dict[str, Contact]:
+    """Whether each member responds now, by node id, as far as the node whose ``status`` is given can tell."""
+    contacts: dict[str, Contact] = {status.node_id: "responding"}
+    for peer in status.peers:
+        if not peer.connected:
+            contacts[peer.node_id] = "unreachable"
+        elif not status.known_leader:
+            # Members report only while they have a leader, and a connection outlives a frozen process.
+            contacts[peer.node_id] = "unknown"
+        elif peer.serves is None:
+            contacts[peer.node_id] = "silent"
+        else:
+            contacts[peer.node_id] = "responding"
+    return contacts
 
 
 class ClusterService:

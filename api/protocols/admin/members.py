@@ -20,6 +20,7 @@ from artemis.api.protocols.common.bodies import parse_body, to_fields
 from artemis.api.protocols.common.deployment import Deployment
 from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
+from artemis.api.service.cluster import contacts_of
 from artemis.api.service.discovery.catalog import CatalogReads
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.consensus.members import ChangeVerb, ConfigChange
@@ -69,6 +70,7 @@ class ChangedMembers(msgspec.Struct, kw_only=True):
 def members_of(node: ReplicatedRegistry) -> dict[str, object]:
     """All members as ``node`` knows them, in order of their ids, and the ids of former ones."""
     status, found, announced = node.status(), node.members(), CatalogReads(node).members
+    contacts = contacts_of(status)
     rows = []
     for member in found.members:
         location = announced.get(member.node_id)
@@ -79,7 +81,8 @@ def members_of(node: ReplicatedRegistry) -> dict[str, object]:
                 votes=member.votes,
                 leads=status.known_leader and member.node_id == status.leader_id,
                 connected=member.connected,
-                behind=member.behind,
+                contact=contacts.get(member.node_id, "unknown"),
+                behind=member.behind if status.known_leader else None,
                 address=member.address,
                 url=location.url if location else "",
                 region_id=location.region_id if location else "",

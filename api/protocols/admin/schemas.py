@@ -12,6 +12,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from artemis.api.http.readers import ReaderProtocol
 from artemis.api.protocols.common.watchers import Listener
+from artemis.api.service.cluster import Contact
 from artemis.api.service.event_filters import ActorInfo
 from artemis.api.service.findings import HealthFinding
 from artemis.api.service.traffic.target_fields import TargetFields
@@ -176,7 +177,16 @@ class ClusterMember(Struct, kw_only=True):
     incarnation: Annotated[int, Meta(description="How many earlier members had this name.")]
     votes: Annotated[bool, Meta(description="A new member is a learner until it is promoted.")]
     leads: bool
-    connected: Annotated[bool, Meta(description="Whether the responding node can reach the member.")]
+    connected: Annotated[
+        bool, Meta(description="Whether the node has a connection to the member, which may be frozen.")
+    ]
+    contact: Annotated[
+        Contact,
+        Meta(
+            description="`silent`: connected, but without a report for 5 s. `unreachable`: not connected. "
+            "`unknown`: connected, but the node has no leader, and so gets no reports."
+        ),
+    ]
     behind: Annotated[int | None, Meta(description="Replication lag, in log entries. Known only to the leader.")] = None
     address: Annotated[str | None, Meta(description="The member's Raft address.")] = None
     url: Annotated[str, Meta(description="The member's client URL. Empty until it has started.")]

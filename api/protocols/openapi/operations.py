@@ -61,7 +61,14 @@ _ORDER = {"instance": _KEY, "reason": "its disk fails", "by": "ann"}
 _COVERED = {"service_id": "orders", "instances": 1, "registered": 1, "changed": 1}
 _ZONE = {"region_id": "lab", "zone_id": "zone1"}
 _NODE = {"url": "http://n1.test:8080", "zone": _ZONE}
-_MEMBER = {"votes": True, "leads": True, "connected": True, "behind": 0, "address": "n1.test:9080"}
+_MEMBER = {
+    "votes": True,
+    "leads": True,
+    "connected": True,
+    "contact": "responding",
+    "behind": 0,
+    "address": "n1.test:9080",
+}
 _MEMBERS = {"members": [{"node_id": "n1", "incarnation": 0, **_MEMBER, "url": _NODE["url"], **_ZONE}], "removed": []}
 _TCP = {"type": "tcp", "target": "10.0.0.7:8080"}
 _CHECK = {

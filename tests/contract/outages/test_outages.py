@@ -239,9 +239,9 @@ def test_the_outage_of_an_imported_service_is_dismissed_each_time():
 @pytest.mark.parametrize(
     ("members", "away", "advice"),
     [
-        (3, ["n2"], "The other members are electing a new leader."),
+        (3, ["n2"], "The other members may be electing a new leader."),
         (3, ["n2", "n3"], "The cluster needs a quorum. Start n2 or n3."),
-        (5, ["n2", "n3"], "The other members are electing a new leader."),
+        (5, ["n2", "n3"], "The other members may be electing a new leader."),
         (5, ["n2", "n3", "n4", "n5"], "The cluster needs a quorum. Start 2 of n2, n3, n4, n5."),
     ],
 )

@@ -38,6 +38,9 @@ _CLIENT_PORT = click.option(
     " keeps its own]",
 )
 
+LINK_STATES = {"responding": "up", "silent": "silent", "unreachable": "away", "unknown": "unknown"}
+"""The column LINK for each ``contact`` of a member."""
+
 
 @click.group("member", cls=CliGroup, short_help="Install, add, replace and remove members.")
 def member() -> None:
@@ -53,6 +56,8 @@ def member() -> None:
 def list_members() -> None:
     """List all members. BEHIND is the number of log entries that a member lacks; only the leader knows it.
 
+    LINK is up, away (not connected), silent (connected, but not reporting), or unknown while there is no leader.
+
     Example: artemis member list
     """
     found = read("status/report")
@@ -60,7 +65,7 @@ def list_members() -> None:
         (
             each["node_id"],
             _role(each),
-            "up" if each["connected"] else "away",
+            LINK_STATES[each["contact"]],
             each.get("behind"),
             each.get("address"),
             each["url"],

@@ -289,7 +289,7 @@ def _lines(found: Report, newest: Report) -> Iterator[str]:
             "yes" if member["ready"] else "no",
             member.get("version"),
             duration(member.get("state_age_ms")),
-            max(0, newest["committed_index"] - member["applied_index"]) if "applied_index" in member else None,
+            None if leader_id is None else _entries_behind(member, newest),
             member["url"],
         )
         for member in members
@@ -297,6 +297,13 @@ def _lines(found: Report, newest: Report) -> Iterator[str]:
     yield from table(("ID", "ROLE", "READY", "VERSION", "AGE", "BEHIND", "URL"), *rows)
     remarks = [*_first_expiry(members), *found["problems"], *(f"warning: {each}" for each in found["warnings"])]
     yield from ["", *remarks] if remarks else ()
+
+
+def _entries_behind(member: Report, newest: Report) -> int | None:
+    """The lag of a member. It requires a leader: without one, members that did not respond may have committed more."""
+    if "applied_index" not in member:
+        return None
+    return int(max(0, newest["committed_index"] - member["applied_index"]))
 
 
 def _first_expiry(members: list[Report]) -> Iterator[str]:
