@@ -10,6 +10,7 @@ from typing import Any
 from artemis.api.common.endpoints import address_of
 from artemis.api.common.text import change_texts, event_address, percent, size_text
 from artemis.api.common.times import duration, exact_duration, prose_time
+from artemis.api.console.tables import with_labels
 from artemis.api.console.values import preview
 from artemis.api.service.access.authenticator import DAY_MS
 from artemis.catalog.worker_ids import configured_id
@@ -138,4 +139,5 @@ FILTERS = {
     "size": size_text,
     "split_at_ports": split_at_ports,
     "state": state_of,
+    "with_labels": with_labels,
 }

@@ -1,7 +1,7 @@
 """``GET /ui/live``: server-sent events that tell open pages to reload their content.
 
-The events carry no registry data, so opening the stream needs no permission. But if a viewer had the read permission
-and loses it, the stream ends, so that the page stops showing data that the viewer may no longer read.
+The events carry no registry data, so opening the stream needs no permission. But if a viewer had the permission to
+see pages and loses it, the stream ends, so that the page stops showing data that the viewer may no longer read.
 
 All streams share one poll of the node's state, twice a second. That caps how often pages reload on a busy registry and
 costs almost nothing on an idle one. With many streams the poll slows down, because each change reloads them all.

@@ -31,8 +31,9 @@ from artemis.api.console.coordination import KEY_FORM_BYTES_MAX
 from artemis.api.console.events import filter_time, timeline_url
 from artemis.api.console.formatting import FILTERS, last_use, timestamp
 from artemis.api.console.forms import Draft, Form, FormPage, FormResponse
-from artemis.api.console.live import VIEW_PAGES, ChangeNotifier, until_denied
+from artemis.api.console.live import ChangeNotifier, until_denied
 from artemis.api.console.pages import PAGES
+from artemis.api.console.permissions import OPERATIONS
 from artemis.api.console.relogin import redirect_once, relogin_url
 from artemis.api.console.viewer import COOKIE, Viewer, bearer_header, identify_viewer, may, render_for
 from artemis.api.http.auth import authorize, grant_of
@@ -42,6 +43,7 @@ from artemis.api.http.requests import ApiRequest
 from artemis.api.load.limits import LimitReached, ResourceLimit
 from artemis.api.server.request_age import CERTIFICATE
 from artemis.api.service.access.guard import Grant
+from artemis.api.service.discovery.consistency import is_current
 
 if TYPE_CHECKING:
     from jinja2 import Template
@@ -119,6 +121,7 @@ class Console:
     def __init__(self, deps: Dependencies, streams: ResourceLimit) -> None:
         """``streams`` limits the number of open event streams."""
         self.live = ChangeNotifier(deps.node)
+        self._node = deps.node
         self._now_ms = deps.layer.clock.now_ms
         self._region_id = deps.settings.region_id
         self._resources = deps.resources
@@ -210,7 +213,7 @@ class Console:
             fields["listing"] = replace(fields["listing"], params=filters)
         content = PageContent({**fields, "failure": cause, "is_filter_refused": True})
         # With a state, the page is live once the filter has been corrected in place.
-        return self._render(request, report, page.__name__, content, self.live.state() if report else "")
+        return self._render(request, report, page.__name__, content, self.live.state())
 
     async def _form(
         self, request: Request, api: ApiClient, name: str, draft: Form | None = None, **notes: object
@@ -233,10 +236,9 @@ class Console:
     async def _page(self, request: Request, api: ApiClient, name: str, report: Row) -> bytes:
         """Render a page. After a change all its viewers reload at once, so identical requests share one rendering."""
         page, state = PAGES[name], self.live.state()
-        live_state = state if report else ""  # the event stream requires the same permission as the report
 
         async def render() -> bytes:
-            return self._render(request, report, page.__name__, await page(api, request.query_params), live_state)
+            return self._render(request, report, page.__name__, await page(api, request.query_params), state)
 
         # Share only among viewers with the same permissions: the same token, address and certificate.
         client = request.client.host if request.client is not None else None
@@ -267,13 +269,16 @@ class Console:
         """
         if query is None:
             query = request.query_params
-        viewer = self._viewer(request)
+        viewer, serving = self._viewer(request), self._node.serving_status()
         text = render_for(
             viewer,
             self._templates[f"{template}.html"],
             shown.fields,
             shown=shown,
             report=report,
+            # For viewers without the report. ``/readyz`` tells anybody as much.
+            serving=serving,
+            is_current=is_current(serving),
             region=self._region_id if report else "",
             state=state,
             query=query,
@@ -438,15 +443,18 @@ class Console:
 
         Raises ``HTTPException`` if the viewer has sent a token and is refused.
         """
-        headers = self._viewer(request).credentials
+        viewer = self._viewer(request)
+        headers = viewer.credentials
+        # A token for keys or locks only has live pages too.
+        operation = OPERATIONS[next(filter(viewer.may, ("view", "view-keys", "view-locks")), "view")]
         scope = {**request.scope, "headers": headers}
         try:
-            authorize(self._guard, scope, VIEW_PAGES)
+            authorize(self._guard, scope, operation)
         except HTTPException:
             if headers:
                 raise
             return None
-        return grant_of(self._guard, scope, VIEW_PAGES)
+        return grant_of(self._guard, scope, operation)
 
     def _api(self, request: Request, seen: str = "") -> ApiClient:
         credentials = self._viewer(request).credentials

@@ -61,8 +61,8 @@ class Elements(HTMLParser):
         return [cell for (cell,) in self.rows(heading)]
 
     def link(self, part: str) -> str:
-        """The first link that contains ``part``."""
-        return next(link for link in self.links() if part in link)
+        """The first link that contains ``part``, apart from those to the same page on other members."""
+        return next(link for link in self.links() if part in link and "/ui/" not in link)
 
     def states(self) -> list[str]:
         """Return the state of each listed instance, taken from its CSS class."""

@@ -2,7 +2,6 @@
 // While that does not work, the page says that it is out of date.
 "use strict";
 {
-  const FILTER = "main > form:not([method=post])";
   const TYPING_MS = 200;
   // After an update, wait this many times as long as it took, so that an expensive page cannot occupy the node.
   const PAUSE_FACTOR = 4;
@@ -29,38 +28,19 @@
   // The reason is "silent", "failed", "hidden", or "" while the page is current. The style sheet shows it.
   const setStale = (reason) => (document.body.dataset.stale = reason);
 
-  const lookalikes = (element) =>
-    [...page().querySelectorAll(element.localName)].filter(
-      (each) => each.getAttribute("href") === element.getAttribute("href"),
-    );
-
-  // Show the data of `fresh`. The filter form is never touched, so it keeps its text, cursor and open menu.
   const show = (fresh) => {
-    const opened = [...page().querySelectorAll("details[id][open]")].map((each) => each.id);
-    const focused = document.activeElement;
-    const focusedIndex = lookalikes(focused).indexOf(focused);
+    // Only the first response has the result of an action. It stays until `tick` removes it.
     const result = document.getElementById("result");
-    if (result) {
-      result.removeAttribute("role"); // a screen reader has announced it already
-      fresh.querySelector("main").prepend(result);
-    }
-    let kept = page().querySelector(FILTER);
-    let twin = fresh.querySelector(FILTER);
-    if (kept && twin) {
-      for (; twin !== fresh; kept = kept.parentNode, twin = twin.parentNode) {
-        while (kept.previousSibling) kept.previousSibling.remove();
-        while (kept.nextSibling) kept.nextSibling.remove();
-        const siblings = [...twin.parentNode.childNodes];
-        kept.before(...siblings.slice(0, siblings.indexOf(twin)));
-        kept.after(...siblings.slice(siblings.indexOf(twin) + 1));
-      }
-      page().toggleAttribute("data-poll", fresh.hasAttribute("data-poll"));
-      page().dataset.state = fresh.dataset.state ?? page().dataset.state;
-    } else {
-      page().replaceWith(fresh);
-    }
-    for (const id of opened) document.getElementById(id)?.setAttribute("open", "");
-    if (!focused.isConnected) lookalikes(focused)[focusedIndex]?.focus({ preventScroll: true });
+    if (result) fresh.getElementById("main").prepend(result.cloneNode(true));
+    for (const id of ["page", "other-members"]) patch(document.getElementById(id), fresh.getElementById(id));
+  };
+
+  // The links to other members follow at once, because they are needed when this node no longer responds.
+  const setQuery = (query) => {
+    const address = new URL(location.href);
+    address.search = query;
+    history.replaceState(null, "", address);
+    for (const link of document.querySelectorAll("#other-members a")) link.search = query;
   };
 
   // Fetch the page at once. An earlier update is dropped, because it may be for another filter.
@@ -74,12 +54,12 @@
       const response = await fetch(location.href, { signal, headers: { "X-Requested-With": "fetch" } });
       // The token has expired: show the login page rather than stale data.
       if (response.status === 401) return location.reload();
-      const fresh = new DOMParser().parseFromString(await response.text(), "text/html").getElementById("page");
-      const explainsFilter = response.status === 400 && fresh?.querySelector(FILTER);
-      if (!fresh || !(response.ok || explainsFilter)) {
+      const fresh = new DOMParser().parseFromString(await response.text(), "text/html");
+      const explainsFilter = fresh.querySelector("#failure.filter");
+      if (!fresh.querySelector("#page[data-state]") || !(response.ok || explainsFilter)) {
         setStale("failed");
       } else if (page().querySelector("a:active, button:active, summary:active")) {
-        isDue = true; // replacing the element would swallow the click
+        isDue = true; // the element might move away from the pointer, which would swallow the click
       } else {
         show(fresh);
         // Without the stream, the page would miss the next change.
@@ -136,15 +116,15 @@
 
   const applyFilter = (form) => {
     const fields = [...new FormData(form)].filter(([, value]) => value);
-    history.replaceState(null, "", `${form.getAttribute("action")}?${new URLSearchParams(fields)}`);
+    setQuery(new URLSearchParams(fields));
     update();
   };
 
   // A reload, a bookmark or a shared link must not repeat the result of an action.
-  const address = new URL(location.href);
-  if (address.searchParams.has("done")) {
-    address.searchParams.delete("done");
-    history.replaceState(null, "", address);
+  const query = new URLSearchParams(location.search);
+  if (query.has("done")) {
+    query.delete("done");
+    setQuery(query);
   }
 
   if (firstState) {

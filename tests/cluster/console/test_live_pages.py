@@ -182,7 +182,7 @@ def test_a_lost_quorum_shows_under_the_cursor_and_moves_no_time(page, here, clus
     register(here, service, a="10.7.0.1")
     before = times()
     page.goto(f"{here}/ui/service?id={service}")
-    renewed = page.locator("[data-label=renewed]").inner_text()
+    renewed = page.locator("[data-label^=Renewed]").inner_text()
     page.get_by_role("searchbox").focus()
     cluster.kill(*(node for node in cluster.ids if cluster.addresses[node].url != here))
     expect(page.get_by_role("status")).to_contain_text("No quorum.")
@@ -190,4 +190,4 @@ def test_a_lost_quorum_shows_under_the_cursor_and_moves_no_time(page, here, clus
     register(here, f"{service}-later", a="10.7.0.2")
     expect(page.get_by_role("status")).to_have_count(0)
     assert times() == before
-    expect(page.locator("[data-label=renewed]")).to_have_text(renewed)
+    expect(page.locator("[data-label^=Renewed]")).to_have_text(renewed)

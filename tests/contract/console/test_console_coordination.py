@@ -428,7 +428,7 @@ def test_names_and_values_stay_text(hostile):
     for name, query in pages:
         page = console.get(name, **query)
         assert "<img src=x onerror=alert(2)>" in page.text, name
-        assert [each["src"][:7] for tag, each in page.found if tag in ("script", "img")] == ["static/"] * 3
+        assert [each["src"][:7] for tag, each in page.found if tag in ("script", "img")] == ["static/"] * 4
 
 
 @pytest.mark.parametrize(

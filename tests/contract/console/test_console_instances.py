@@ -110,7 +110,7 @@ def test_a_warning_is_shown_as_a_warning_on_every_page():
         ("billing", "up"),
     ]
     assert console.get("services", sort="health").column("Service") == ["orders", "billing"]
-    assert ("li", {"class": "warns"}) in console.get("why", service="orders").found
+    assert [each["class"] for tag, each in console.get("why", service="orders").found if tag == "li"].count("warns")
     # Programs see the instance as before.
     assert console.api.get("/api/services?trouble=true").json()["services"] == []
     assert console.api.get("/api/instances?service=orders").json()["instances"][0]["state"] == "up"
@@ -120,7 +120,7 @@ def test_the_overview_shows_the_warnings_of_the_node(monkeypatch):
     console = Console()
     found = [HealthFinding("capacity", "warning", "too many clients")]
     monkeypatch.setattr("artemis.api.protocols.common.deployment.Deployment.collect_job_findings", lambda _: found)
-    assert '<p class="warning">too many clients</p>' in console.source("")
+    assert ' class="warning">too many clients</p>' in console.source("")
 
 
 def test_checks_are_listed_worst_first_with_counts_and_search():
