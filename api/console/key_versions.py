@@ -12,6 +12,10 @@ from artemis.api.console.api_client import ApiClient, ConsoleError, Row
 from artemis.api.console.content import EVENT_ROWS, PageContent, build_url, command_line
 from artemis.api.console.forms import Form, FormPage, number_field, required_field
 
+COMPARED_KEYS_MAX = 10
+COMPARED_BYTES_MAX = 1024 * 1024
+"""A page of a restore's differences ends with the key that reaches either of these limits."""
+
 
 async def key_version(api: ApiClient, query: Form) -> PageContent:
     key, revision = required_field(query, "key"), number_field(query, "revision")
@@ -85,13 +89,38 @@ async def restore_keys(api: ApiClient, query: Form) -> PageContent:
     if not (prefix and to):
         return PageContent(fields)
     try:
-        plan = await api.read("keys/preview-restore", prefix=prefix, **_target(to, api.now_ms))
+        # A further page of differences is refused if an earlier one no longer shows what the restore would do.
+        since = query.get("previewed_at")
+        plan = await api.read("keys/preview-restore", prefix=prefix, unchanged_since=since, **_target(to, api.now_ms))
     except ConsoleError as error:
         if error.status not in (HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN, HTTPStatus.CONFLICT, HTTPStatus.GONE):
             raise
         return PageContent({**fields, "problem": error.message})  # the form stays, for another target
     options = [f"--to={plan['to_revision']}", f"--unchanged-since={plan['revision']}"]
-    return PageContent({**fields, "plan": plan}, command_line("kv restore", prefix, options=options))
+    fields |= {"plan": plan, **await _differences(api, plan, query.get("after", ""))}
+    return PageContent(fields, command_line("kv restore", prefix, options=options))
+
+
+async def _differences(api: ApiClient, plan: Row, after: str) -> Row:
+    """A page of the ``changes`` that a restore makes to values, for the keys after ``after``, and the ``next`` page."""
+    steps = [step for step in plan["steps"] if step["action"] != "skip" and step["key"] > after]
+    changes: list[Row] = []
+    compared_bytes = 0
+    for step in steps:
+        if len(changes) == COMPARED_KEYS_MAX or compared_bytes >= COMPARED_BYTES_MAX:
+            return {"changes": changes, "next": changes[-1]["key"]}
+        # Not the current value: the restore is refused if the key has changed since the revision of the plan.
+        lost = await state_at(api, step["key"], plan["revision"])
+        restored: Row = {"entry": None}
+        if step["action"] == "restore":
+            restored = await state_at(api, step["key"], plan["to_revision"])
+        change = {"key": step["key"], "lost": lost["entry"], "restored": restored["entry"]}
+        change["missing"] = lost.get("missing") or restored.get("missing")
+        if lost["entry"] and restored["entry"]:
+            change["difference"] = await values.compare(lost["entry"]["value"], restored["entry"]["value"])
+        changes.append(change)
+        compared_bytes += sum(side["entry"]["size"] for side in (lost, restored) if side["entry"])
+    return {"changes": changes, "next": None}
 
 
 def _target(text: str, now_ms: int) -> Row:

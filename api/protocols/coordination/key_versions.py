@@ -60,7 +60,7 @@ class KeyVersionRoutes:
             **asdict(restore_outcome(preview.plan, read.revision)),
             undoable=preview.undoable,
             same_second=preview.same_second or UNSET,
-            steps=steps_of(preview.plan),
+            steps=preview.steps,
             writers=preview.writers,
             writer_count=preview.writer_count,
         )

@@ -19,6 +19,7 @@ from artemis.api.service.coordination.views import (
     LockInfo,
     PrimaryInfo,
     PurgedValue,
+    RestoreStep,
     RevertedWriter,
     Revision,
     SameSecond,
@@ -456,7 +457,7 @@ class KeyRestoreResponse(Struct, kw_only=True):
 
 
 class KeyRestorePreview(KeyRestoreResponse, kw_only=True):
-    steps: Annotated[list[UndoStep], Meta(description="Up to 1,000 of the keys, the skipped ones first.")]
+    steps: Annotated[list[RestoreStep], Meta(description="Up to 1,000 of the keys, the skipped ones first.")]
     writers: Annotated[
         list[RevertedWriter],
         Meta(description="Up to 20 writers whose changes are reverted, those with the fewest keys first."),

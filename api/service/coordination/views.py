@@ -206,6 +206,20 @@ class UndoStep(Struct, gc=False):
     reason: Obstacle | None
 
 
+class KeyWriter(Struct, gc=False):
+    """Someone who has changed a key: an `actor` or, without a token, an `address`."""
+
+    address: str | None
+    actor: EventActor | UnsetType = UNSET
+
+
+class RestoreStep(UndoStep, gc=False):
+    """What a restore does to one key, and whose changes the key loses."""
+
+    writers: Annotated[list[KeyWriter], Meta(description="Up to 5 of them, the latest first.")]
+    writer_count: int
+
+
 class RevertedWriter(Struct, gc=False):
     """Someone whose changes a restore reverts: an `actor` or, without a token, an `address`."""
 

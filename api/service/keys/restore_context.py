@@ -2,16 +2,50 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from heapq import nsmallest
 
 from artemis.access.actor import Actor
-from artemis.api.service.coordination.views import EventActor, KeptWrite, RevertedWriter, SameSecond
+from artemis.api.service.coordination.views import (
+    EventActor,
+    KeptWrite,
+    KeyWriter,
+    RestoreStep,
+    RevertedWriter,
+    SameSecond,
+    UndoStep,
+)
 from artemis.api.service.slicing import Slicer
 from artemis.keys.model import RECEIPTS
 from artemis.keys.reversals import Restore
 from artemis.keys.version_table import SESSIONS_ACCOUNT, VersionTable
 
 NAMED_MAX = 20
+NAMED_PER_KEY_MAX = 5
+
+
+def _writers_since(table: VersionTable, key: str, revision: int) -> dict[Actor | str | None, KeyWriter]:
+    """Those who have changed ``key`` after ``revision``, the latest first."""
+    writers: dict[Actor | str | None, KeyWriter] = {}
+    for version in reversed(table.by_key.get(key, ())):
+        if version.revision <= revision or version.is_repeat:
+            continue
+        write = table.writes[version.revision]
+        identity = write.actor or write.address
+        if identity not in writers:
+            writers[identity] = KeyWriter(write.address if write.actor is None else None, EventActor.of(write.actor))
+    return writers
+
+
+async def with_writers(table: VersionTable, steps: Iterable[UndoStep], revision: int) -> list[RestoreStep]:
+    """Add to each step of a restore to ``revision`` whose changes it reverts."""
+    found: list[RestoreStep] = []
+    slicer = Slicer()
+    for step in steps:
+        writers = [] if step.action == "skip" else list(_writers_since(table, step.key, revision).values())
+        found.append(RestoreStep(step.key, step.action, step.reason, writers[:NAMED_PER_KEY_MAX], len(writers)))
+        await slicer.spend(1 + len(table.by_key.get(step.key, ())))
+    return found
 
 
 async def reverted_writers(table: VersionTable, plan: Restore) -> tuple[list[RevertedWriter], int]:
@@ -22,20 +56,11 @@ async def reverted_writers(table: VersionTable, plan: Restore) -> tuple[list[Rev
     writers: dict[Actor | str | None, RevertedWriter] = {}
     slicer = Slicer()
     for key in plan.changed_keys():
-        counted: set[Actor | str | None] = set()
-        versions = table.by_key.get(key, ())
-        for version in versions:
-            if version.revision <= plan.revision or version.is_repeat:
-                continue
-            write = table.writes[version.revision]
-            identity = write.actor or write.address
+        for identity, writer in _writers_since(table, key, plan.revision).items():
             if identity not in writers:
-                address = write.address if write.actor is None else None
-                writers[identity] = RevertedWriter(0, key, address, EventActor.of(write.actor))
-            if identity not in counted:
-                counted.add(identity)
-                writers[identity].keys += 1
-        await slicer.spend(1 + len(versions))
+                writers[identity] = RevertedWriter(0, key, writer.address, writer.actor)
+            writers[identity].keys += 1
+        await slicer.spend(1 + len(table.by_key.get(key, ())))
     return nsmallest(NAMED_MAX, writers.values(), key=lambda each: each.keys), len(writers)
 
 

@@ -13,9 +13,9 @@ from artemis.api.service.access.auth import Authorizer
 from artemis.api.service.access.principal import Principal
 from artemis.api.service.clock import WallClock
 from artemis.api.service.context import CallContext, read_barrier
-from artemis.api.service.coordination.views import RevertedWriter, SameSecond, UndoStep
+from artemis.api.service.coordination.views import RestoreStep, RevertedWriter, SameSecond, UndoStep
 from artemis.api.service.keys.history import revision_at
-from artemis.api.service.keys.restore_context import reverted_writers, same_second
+from artemis.api.service.keys.restore_context import reverted_writers, same_second, with_writers
 from artemis.api.service.keys.service import KeyService, audit_fields, empty_prefix_error
 from artemis.api.service.keys.versions import REASONS, KeyVersionService
 from artemis.api.service.replicated_registry import ReplicatedRegistry
@@ -54,6 +54,7 @@ class RestorePreview(NamedTuple):
     plan: Restore
     undoable: Undoable
     same_second: SameSecond | None
+    steps: list[RestoreStep]
     writers: list[RevertedWriter]
     writer_count: int
 
@@ -184,7 +185,8 @@ class KeyReversalService:
             versions += [registry.key_versions.version_of(key, registry.keys.by_name.get(key), 0, 0) for key in keys]
         table = registry.key_versions.table
         kept = await same_second(table, request.prefix, request.at_ms)
-        return RestorePreview(plan, undoable(versions), kept, *await reverted_writers(table, plan))
+        steps = await with_writers(table, steps_of(plan), plan.revision)
+        return RestorePreview(plan, undoable(versions), kept, steps, *await reverted_writers(table, plan))
 
     async def restore(
         self, call: CallContext, request: RestoreRequest

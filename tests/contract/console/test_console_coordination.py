@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from artemis.api.common.coordination.limits import KEY_VALUE_BYTES_MAX
 from artemis.api.config.settings import AccessSettings
-from artemis.api.console import coordination_pages, values
+from artemis.api.console import coordination_pages, key_versions, values
 from tests.support import loopback
 from tests.support.console import HOSTILE, Console, Elements, assert_command_exists
 from tests.support.http import ADMIN, NOW_MS
@@ -576,6 +576,65 @@ def test_the_restore_form_takes_the_times_of_the_history_and_names_writers_and_k
     (before,) = [link for link in page.links() if link.startswith("restore-keys") and "to=" in link]
     console.post("restore-keys", hidden_fields(console.get(before)))
     assert entry(console, "a/k").value == b"good"
+
+
+def test_the_restore_of_a_folder_shows_what_each_key_loses_and_whose_change_that_is():
+    def put_as(name, key, value, **fields):
+        body = {"key": key, "value": b64encode(value).decode(), **fields}
+        assert console.api.post("/api/keys/put", body, authorization=f"Bearer {secrets[name]}").is_success
+
+    console = Console(access=AccessSettings(mode="enforce"))
+    admin = {"authorization": f"Bearer {console.token('admin')}"}
+    secrets = {"admin": "admin"}
+    for name, permission in ("ann", "write_keys"), ("bob", "write_keys"), ("reader", "read_keys"):
+        token = {"id": name, "right": "none", permission: ["a/"]}
+        secrets[name] = console.api.post("/api/tokens/create", token, **admin).json()["token"]
+    for name in ("binary", "flags", "gone", "text", "untouched"):
+        put_as("admin", f"a/{name}", b"same\nlimit = 1\n")
+    to = console.node.registry.revision
+    put_as("ann", "a/text", b"same\nlimit = 2\n")
+    put_as("bob", "a/text", f"same\n{HOSTILE}\n".encode())
+    put_as("admin", "a/text", f"same\n{HOSTILE}\n".encode())  # changes nothing
+    put_as("ann", "a/binary", b"\xff\x00")
+    put_as("bob", "a/flags", b"same\nlimit = 1\n", flags=7)
+    put_as("ann", "a/new", b"fresh")
+    assert console.api.post("/api/keys/delete", {"key": "a/gone"}, **admin).is_success
+
+    console.cookies["artemis-token"] = secrets["ann"]
+    page = console.get("restore-keys", prefix="a/", to=to)
+    losses = {"a/binary": "ann", "a/flags": "bob", "a/gone": "admin", "a/new": "ann", "a/text": "bob, ann"}
+    assert dict(page.rows("Key", "Loses the changes by")) == losses
+    for text in (
+        "a/binary - \\xff\\x00 + same",
+        "a/flags The value is the same. The flags change from 7 to 0.",
+        "a/gone is created again, with this value same limit = 1",
+        "a/new is deleted, with this value fresh",
+        f"a/text same - {HOSTILE} + limit = 1",
+    ):
+        assert text in page.text
+    assert "untouched" not in page.text
+    assert "This page compares" not in page.text
+
+    console.cookies["artemis-token"] = secrets["reader"]  # earlier values require the permission to write
+    assert "limit = 1" not in console.get("restore-keys", prefix="a/", to=to).text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("size", "pages"), [(10, [10, 2]), (400_000, [3, 3, 3, 3])])
+def test_the_differences_of_a_large_restore_come_in_pages(size, pages):
+    console = Console()
+    keys = [f"a/{number:02}" for number in range(key_versions.COMPARED_KEYS_MAX + 2)]
+    for key in keys:
+        put(console, key, b"x" * size)
+    shown = [console.get("restore-keys", prefix="a/", to="1999-01-01T00:00")]
+    while "Next differences" in shown[-1].text:
+        shown.append(console.get(shown[-1].link("after=").removesuffix("#differences")))
+    compared = [re.findall(r"(a/\d+) is deleted, with", page.text) for page in shown]
+    assert ([len(each) for each in compared], [key for each in compared for key in each]) == (pages, keys)
+    assert max(len(page.text) for page in shown) < 4 * values.PREVIEW_BYTES_MAX
+    assert "restores 0 and deletes 12" in shown[-1].text
+    put(console, keys[0], b"not on the first page as it was shown")
+    assert "came after its preview" in console.get(shown[0].link("after=").removesuffix("#differences")).text
 
 
 PIECES = st.lists(st.sampled_from([b"a", b"\n", b"\r\n", b"\xff", "€".encode() * 200, b"x\n" * 2_100]), max_size=6)
