@@ -11,20 +11,16 @@ const patch = (() => {
   // If rows have changed their order, some have to be replaced. The one in use outweighs all others.
   const SCORE_IN_USE = 10000;
 
+  let used = []; // the nodes with the focus and with the ends of the selection
+
   const isText = (node) => node?.nodeType === Node.TEXT_NODE;
   const isBlank = (node) => isText(node) && !node.data.trim();
 
   // A link is identified by its target, so that the focus never passes to another action. A link whose target moves,
   // such as that to the next page, needs a key. A table cell is identified by its heading.
   const identityOf = (node) => {
-    if (isText(node)) return "";
-    return node.dataset.key ?? node.dataset.label ?? node.getAttribute("href") ?? node.id;
-  };
-
-  const isInUse = (node) => {
-    const { anchorNode, focusNode, isCollapsed } = getSelection();
-    const isSelected = !isCollapsed && (node.contains(anchorNode) || node.contains(focusNode));
-    return isSelected || node.contains(document.activeElement);
+    if (isText(node)) return null;
+    return node.dataset.key ?? node.dataset.label ?? node.getAttribute("href") ?? node.getAttribute("id");
   };
 
   const describeChildren = (parent) =>
@@ -35,7 +31,7 @@ const patch = (() => {
         name: node.nodeName,
         identity: identityOf(node),
         words: new Set(node.textContent.trim().split(/\s+/)),
-        isInUse: isInUse(node),
+        isInUse: used.some((each) => node.contains(each)),
       }));
 
   // How much is gained by keeping `old` as `fresh`. 0 if they are different things.
@@ -123,5 +119,10 @@ const patch = (() => {
     }
   };
 
-  return patchNode;
+  return (old, fresh) => {
+    // Read once, because reading the selection makes the browser lay out the page.
+    const { anchorNode, focusNode, isCollapsed } = getSelection();
+    used = isCollapsed ? [document.activeElement] : [document.activeElement, anchorNode, focusNode];
+    patchNode(old, fresh);
+  };
 })();
