@@ -174,6 +174,20 @@ def test_a_page_notices_that_its_member_is_frozen(page, here, cluster, service):
     expect(page.get_by_role("alert")).to_have_count(0)
 
 
+def test_the_banner_offers_this_page_on_the_members_that_may_respond(refused, here, cluster, service):
+    frozen, alive = (node for node in cluster.ids if cluster.addresses[node].url != here)
+    url = cluster.addresses[alive].url
+    refused.goto(f"{here}/ui/find?zone=a")
+    links = refused.locator(".banner.silent a")
+    expect(links).to_have_text([frozen, alive])
+    cluster.pause(frozen)
+    expect(links).to_have_text([alive])
+    expect(links).to_have_attribute("href", f"{url}/ui/find?zone=a")
+    refused.route("**/ui/find?*", lambda route: route.fulfill(status=429))  # no response brings new links
+    refused.get_by_role("searchbox").fill("a&b")
+    expect(links).to_have_attribute("href", f"{url}/ui/find?text=a%26b&zone=a")
+
+
 def test_a_lost_quorum_shows_under_the_cursor_and_moves_no_time(page, here, cluster, service):
     def times():
         (row,) = httpx.get(f"{here}/api/instances?service={service}", trust_env=False).json()["instances"]

@@ -34,7 +34,7 @@ def await_finding(cluster, node, exit_code, finding):
     until(observe, equals=(exit_code, {finding}))
 
 
-def test_a_frozen_member_is_marked_until_it_resumes(tmp_path):
+def test_frozen_members_are_marked_until_they_resume(tmp_path):
     with Cluster(tmp_path) as cluster:
         frozen, other = cluster.followers()
         until(lambda: HEALTHY in cluster.text(other, "/ui/", 30))
@@ -43,6 +43,14 @@ def test_a_frozen_member_is_marked_until_it_resumes(tmp_path):
         assert HEALTHY not in cluster.text(other, "/ui/", 30)
         until(lambda: f'artemis_finding{{code="member-silent",member="{frozen}"' in cluster.text(other, "/metrics", 30))
         await_finding(cluster, other, 1, ("no-report", frozen))
+
+        # Their connections stay open, but without a leader the last member cannot tell who responds.
+        (last,) = set(cluster.ids) - {frozen, other}
+        cluster.pause(last)
+        until(lambda: f"{other} cannot tell whether" in cluster.text(other, "/ui/members", 30))
+        assert "tolerate" not in cluster.text(other, "/ui/members", 30)
+        assert status(cluster, other)[1] >= {("no-report", frozen), ("no-report", last)}
+        cluster.resume(last)
         cluster.resume(frozen)
         until(lambda: HEALTHY in cluster.text(other, "/ui/", 30))
 

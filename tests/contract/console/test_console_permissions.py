@@ -100,6 +100,20 @@ async def test_keys_and_locks_follow_the_prefixes_of_the_token():
     assert not authorizer.refused
 
 
+def test_a_token_for_keys_only_sees_when_its_page_may_be_out_of_date():
+    console = Console(access=AccessSettings(mode="enforce"))
+    token = PrefixToken("keys", sha256(b"keys").digest(), "none", read_keys=("shop/",))
+    asyncio.run(console.node.propose(PutPrefixToken(token), timeout_ms=1_000))
+    console.cookies[COOKIE] = "keys"
+    assert "may be out of date" not in console.get("keys").text
+    console.node.cut_off = True
+    page = console.get("keys", prefix="shop/")
+    assert "No quorum. This page may be out of date." in page.text
+    assert "n2" not in page.text  # the members are in the report, which it may not read
+    console.node.cut_off, console.node.apply_lag_ms = False, 60_000
+    assert "not ready. This page may be out of date." in console.get("keys", prefix="other/").text
+
+
 class Team:
     """A team's token in the console of a registry that it shares with others."""
 
