@@ -62,7 +62,9 @@ TAKE_A_PLACE = """() => {
   const links = [...document.querySelectorAll("#page a:not([tabindex])")];
   const focused = row.querySelector("a") ?? links.at(-1);
   focused.focus({ preventScroll: true });
-  getSelection().selectAllChildren(row.querySelector("td a, td, a") ?? row);
+  const texts = document.createTreeWalker(row, NodeFilter.SHOW_TEXT, (node) => Number(/^\\S/.test(node.data)));
+  const text = texts.nextNode();
+  getSelection().setBaseAndExtent(text, 0, text, Math.min(text.length, 8));
   scrollBy(0, row.getBoundingClientRect().top + 2);
   const tables = [...document.querySelectorAll(".scroll")];
   for (const table of tables) table.scrollLeft = 20;
