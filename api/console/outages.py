@@ -1,4 +1,4 @@
-"""The page of outages, and their rows on the overview."""
+"""The page of outages, their rows on the overview, and the notice on the page of a service that is down."""
 
 from __future__ import annotations
 
@@ -37,18 +37,34 @@ async def outages(api: ApiClient, query: Mapping[str, str]) -> PageContent:
 async def recent_outages(api: ApiClient) -> Row:
     """The last outage of each service that has had one within 24 hours, the ongoing ones first.
 
-    Besides the fields of the route, it has the start of that time as ``since``, and ``more_ongoing``. A dismissal
+    Besides the fields of the route, it has the start of that time as ``since``, and ``services_down``. A dismissal
     counts as the end of an outage here.
     """
     since_ms = max(0, api.now_ms - DAY_MS)
     ongoing, latest = await asyncio.gather(
-        api.read("outages", ongoing="true", undismissed="true", limit=OVERVIEW_OUTAGES),
+        api.read("outages", ongoing="true", undismissed="true", count="true", limit=OVERVIEW_OUTAGES),
         api.read("outages", since=since_ms, latest="true", limit=OVERVIEW_OUTAGES),
     )
     recent = [row for row in latest["outages"] if "dismissed" not in row or row["dismissed"]["at"] >= since_ms]
     by_service = {row["service_id"]: row for row in (*ongoing["outages"], *recent)}
     found = {**latest, "outages": list(by_service.values())}
-    return {**_with_links(found), "since": since_ms, "more_ongoing": ongoing["truncated"]}
+    return {**_with_links(found), "since": since_ms, "services_down": ongoing["services_down"]}
+
+
+async def ongoing_outage(api: ApiClient, service: str) -> Row:
+    """The template variables ``outage`` and ``loss``: what the history and the replicated state say of a service.
+
+    Either may be None while the service is down. The state has only losses and interruptions, and the history may be
+    off or have a gap.
+    """
+    periods = (await api.read("outages", service=service, ongoing="true", orderly="true", limit=1))["outages"]
+    losses = (await api.read("lost-services", service=service))["services"]
+    if not losses:
+        losses = (await api.read("lost-services", service=service, interrupted="true"))["services"]
+    return {
+        "outage": next((_with_link(row) for row in periods if "until" not in row), None),
+        "loss": next(iter(losses), None),
+    }
 
 
 def _with_links(found: Row) -> Row:

@@ -9,7 +9,7 @@ from starlette.datastructures import QueryParams
 from artemis.api.console.api_client import ROWS_MAX, ApiClient
 from artemis.api.console.content import EVENT_ROWS, PageContent, command_line
 from artemis.api.console.events import collapse_events
-from artemis.api.console.outages import OVERVIEW_OUTAGES, recent_outages
+from artemis.api.console.outages import recent_outages
 
 OVERVIEW_EVENTS = 200
 """The number of recent events that the overview collapses into at most ``EVENT_ROWS`` rows."""
@@ -26,16 +26,12 @@ async def overview(api: ApiClient, _: QueryParams) -> PageContent:
     fields = {"troubled": troubled, "more": "next" in found, "events": collapse_events(events["events"])[:EVENT_ROWS]}
     # Count the services whose instances are all available, and which are listed only because a check warns.
     fields["only_warning"] = sum(row["up"] == row["in_traffic"] > 0 and "failing" not in row for row in troubled)
-    # Interruptions page, so the headline has them even without a history.
-    interrupted = await api.read("lost-services", interrupted="true", limit=OVERVIEW_OUTAGES)
     undismissed = [row for row in recent["outages"] if "dismissed" not in row]
-    ongoing = [row for row in undismissed if "until" not in row] + interrupted["services"]
     failover = await api.read("failover")
     fields |= {
         "stale": [link for link in await api.read_imports() if link["state"] == "stale"],
         "recent": recent,
-        "ongoing": len({row["service_id"] for row in ongoing}),
-        "more_ongoing": recent["more_ongoing"] or "next" in interrupted,
+        "ongoing": recent["services_down"],
         "failed": sum(row["kind"] == "failure" for row in undismissed),
         "in_failover": failover["in_failover"],
         "failed_over": [row for row in failover["services"] if row["in_use"]],

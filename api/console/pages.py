@@ -15,7 +15,7 @@ from artemis.api.console.events import start_of_second
 from artemis.api.console.instance import find_service, instance
 from artemis.api.console.listing import INSTANCE_FILTERS, Listing
 from artemis.api.console.losses import lost
-from artemis.api.console.outages import outages
+from artemis.api.console.outages import ongoing_outage, outages
 from artemis.api.console.overview import overview
 from artemis.api.console.tokens import tokens
 from artemis.checks.table import NODES
@@ -59,12 +59,12 @@ async def service(api: ApiClient, query: QueryParams) -> PageContent:
     row = await find_service(api, name, regional["imported"] and regional["imported"]["name"])
     history = await api.read("history", service=name, limit=EVENT_ROWS, collapse="true")
     availability = await api.read("history/availability", service=name, period=period)
-    loss = await _loss(api, name) if row is None or not row["up"] else None
+    down = await ongoing_outage(api, name) if row is None or not row["up"] else {}
     fields = {
         "name": name if row is None else row["service_id"],
         "row": row,
-        "loss": loss,
-        "team": (row or loss or {}).get("team"),
+        **down,
+        "team": (row or down["loss"] or down["outage"] or {}).get("team"),
         **regional,
         "found": found,
         "listing": listing,
@@ -80,10 +80,6 @@ async def service(api: ApiClient, query: QueryParams) -> PageContent:
     }
     command = _list_command(listing, "instances", name) if listing.is_filtered else command_line("describe", name)
     return PageContent(fields, "" if listing.value("text") else command, listing.api_path("instances"))
-
-
-async def _loss(api: ApiClient, service_id: str) -> Row | None:
-    return next(iter((await api.read("lost-services", service=service_id))["services"]), None)
 
 
 async def _regional_fields(api: ApiClient, service_id: str) -> Row:

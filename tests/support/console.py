@@ -12,7 +12,7 @@ from urllib.parse import urlencode
 import click
 import httpx
 
-from artemis.access.tokens import Permission, PutToken, Token
+from artemis.access.tokens import ExtendedToken, Permission, PutExtendedToken, PutToken, Token
 from artemis.api.config.settings import HttpSettings
 from artemis.api.programs.cli import tools
 from tests.support.http import Api, snake_instance
@@ -140,3 +140,9 @@ class Console:
         token = Token(right, sha256(right.encode()).digest(), right, services)
         asyncio.run(self.node.propose(PutToken(token), timeout_ms=1_000))
         return right
+
+    def log_in_to_read(self, *services: str, keys: tuple[str, ...] = ()) -> None:
+        """Log in with a token that may read only the services and keys with these prefixes."""
+        token = ExtendedToken("reader", sha256(b"reader").digest(), "read", (), read_services=services, read_keys=keys)
+        asyncio.run(self.node.propose(PutExtendedToken(token), timeout_ms=1_000))
+        self.cookies["artemis-token"] = "reader"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping, Sequence
 from typing import cast
 
@@ -37,6 +38,7 @@ from artemis.api.service.history.model import (
 from artemis.api.service.history.outages.model import Outage
 from artemis.api.service.outages.listing import OutageQuery
 from artemis.api.service.reports.inventory import ROWS_MAX
+from artemis.api.service.reports.services_down import count_services_down
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
 from artemis.api.service.traffic.target_fields import target_fields
 from artemis.errors import InvalidInput
@@ -115,7 +117,7 @@ async def availability(deps: Dependencies, request: DialectRequest) -> ApiRespon
 async def outages(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List the periods in which nothing served a service, the latest start first."""
     names = ("service", "team", "since", "until", "orderly", "ongoing", "latest", "undismissed", "before", "limit")
-    given = read_parameters(request.query, (*names, *READ_PARAMETERS))
+    given = read_parameters(request.query, (*names, "count", *READ_PARAMETERS))
     since_ms, until_ms = _read_times(given)
     if since_ms > until_ms:
         raise bad_request("since: must not be after until")
@@ -133,10 +135,17 @@ async def outages(deps: Dependencies, request: DialectRequest) -> ApiResponse:
         has_dismissed=not read_flag(given, "undismissed"),
         before=_read_position(given),
     )
+    with_count = read_flag(given, "count")
 
     read = await wait_for_read(deps, request)
     listing = deps.layer.outage_list
-    found = await listing.page(wanted)
+    services_down: int | UnsetType = UNSET
+    if with_count:
+        # Both wait for the history's database, so that a slow disk delays the response only once.
+        counting = count_services_down(deps.layer.losses, listing, wanted.scope)
+        found, services_down = await asyncio.gather(listing.page(wanted), counting)
+    else:
+        found = await listing.page(wanted)
     rows = [
         _outage_fields(each, listing.team_of(each.service_id))
         async for chunk in slices(found.outages, HEAVY_BATCH_SIZE)
@@ -146,6 +155,7 @@ async def outages(deps: Dependencies, request: DialectRequest) -> ApiResponse:
         "older": format_position(found.older),
         "gaps": _gaps(found.gaps),
         "degraded": found.problem or UNSET,
+        "services_down": services_down,
     }
     fields = {"completeSince": found.complete_since_ms, "outages": rows, "truncated": found.older is not None}
     return report(request, read, fields | to_fields(optional))

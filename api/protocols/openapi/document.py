@@ -144,6 +144,11 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
     ),
     "ongoing": ("Only outages whose end this member has not recorded.", {"type": "boolean"}),
     "undismissed": ("Only outages that are not dismissed.", {"type": "boolean"}),
+    "outages:count": (
+        "Also count the services with an ongoing outage that is neither orderly nor dismissed, whatever the filters. "
+        "Lost and interrupted services count even if the history lacks them.",
+        {"type": "boolean"},
+    ),
     "latest": ("Only the last matching outage of each service.", {"type": "boolean"}),
     "period": ("The length of the chart.", {"type": "string", "enum": list(PERIODS), "default": "1h"}),
     "wait": ("How long to wait for a change, in milliseconds.", {**_COUNT, "example": 30_000}),

@@ -387,6 +387,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 truncated=admin.Truncated,
                 gaps=described(list[admin.HistoryGap], "The outages of these periods may be missing."),
                 degraded=described(str, "Why the latest outages, or all of them, may be missing."),
+                services_down=described(int, "With `count`: the services that have an ongoing outage."),
             ),
             {"complete_since": 0, "outages": [], "truncated": False},
             (
@@ -398,6 +399,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 "ongoing",
                 "latest",
                 "undismissed",
+                "outages:count",
                 "before",
                 "limit",
                 *_READ,

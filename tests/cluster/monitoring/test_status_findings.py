@@ -64,7 +64,7 @@ def test_a_lost_service_is_shown_by_workers_and_does_not_fail_the_gate(tmp_path)
         until(lambda: f"{series} 1.0" in cluster.text("n1", "/metrics", 30))
         until(lambda: f"{series} 0.0" in cluster.text("n1", "/metrics", 30))
         await_finding(cluster, "n2", 0, ("service-lost", "orders"))
-        until(lambda: "Services have lost all instances" in cluster.text("n3", "/ui/", 30))
+        until(lambda: "services have ongoing outages" in cluster.text("n3", "/ui/", 30))
         assert "orders" not in cluster.text("n1", "/readyz?verbose", 30), "it needs no token"
 
         def artemis(*words):

@@ -39,7 +39,7 @@ def test_the_first_page_says_who_leads_and_what_is_registered() -> None:
     console.register()
     console.register("billing", "b", status="down")
     page = console.get()
-    for text in ("1 service has problems.", "the leader is n1", "2 services with 2 instances", "none serving"):
+    for text in ("1 service has an ongoing outage.", "the leader is n1", "2 services with 2 instances", "none serving"):
         assert text in page.text
     console.node.disconnected.add("n2")
     assert "n2 is unreachable." in console.get().text

@@ -373,7 +373,7 @@ def test_later_outages_that_have_ended_do_not_displace_an_ongoing_one(console, m
 
     for name in "abc":
         unregister(console, name, x_artemis_crash="1")
-    assert "4+ services have ongoing outages." in console.get(uncached="1").text
+    assert "4 services have ongoing outages." in console.get(uncached="1").text
     assert services(console.api, ongoing="true", latest="true") == ["c", "b", "a", "orders"]
 
 

@@ -278,9 +278,9 @@ def test_the_page_of_a_lost_service_says_so_at_the_top():
     console.cluster.advance(61_000)
     page = console.get("service", id=HOSTILE.upper())
     assert f"its last instance, {HOSTILE.lower()} , expired" in " ".join(page.text.split())
-    assert page.text.index("This service is lost") < page.text.index("No instance is registered")
-    assert "is lost" not in console.get("service", id="orders").text
+    assert page.text.index("This service is down") < page.text.index("No instance is registered")
+    assert "expired" not in console.get("service", id="orders").text
     assert "dismiss?service=orders" not in [link.removeprefix("./") for link in console.get().links()]
 
     console.confirm("dismiss", console.get(page.link("dismiss?")))
-    assert "is lost" not in console.get("service", id=HOSTILE).text
+    assert "The outage was dismissed" in console.get("service", id=HOSTILE).text

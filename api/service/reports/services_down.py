@@ -1,0 +1,34 @@
+"""How many services have an ongoing outage.
+
+Neither source knows them all. The replicated state has only the lost and the interrupted services, and a member's
+history has every cause, but may be off or have a gap.
+"""
+
+from __future__ import annotations
+
+from artemis.access.scopes import ServiceScope
+from artemis.api.service.access.read_limits import may_read
+from artemis.api.service.outages.listing import OutageList, OutageQuery
+from artemis.api.service.outages.lost_services import LossService
+from artemis.api.service.slicing import slices
+
+OUTAGES_PER_PAGE = 1_000
+
+
+async def count_services_down(losses: LossService, outages: OutageList, scope: ServiceScope | None) -> int:
+    """Count the local services in ``scope`` whose outage is ongoing, and neither orderly nor dismissed.
+
+    The work is bounded by the limits on losses and interruptions, and by the outages' share of ``history_bytes``.
+    """
+    reported = [each.key.service_id for each in losses.current()]
+    reported += [each.key.service_id for each in losses.interruptions()]
+    down = {service_id async for some in slices(reported) for service_id in some if may_read(scope, service_id)}
+
+    query = OutageQuery(limit=OUTAGES_PER_PAGE, scope=scope, is_open_only=True, has_dismissed=False)
+    while True:
+        page = await outages.page(query)
+        # A history that is behind gives an end to the periods that may have ended.
+        down.update(each.service_id for each in page.outages if each.until_ms is None)
+        if page.older is None:
+            return len(down)
+        query = query._replace(before=page.older)
