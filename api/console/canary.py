@@ -33,7 +33,14 @@ async def canary(api: ApiClient, query: Form) -> PageContent:
     service, group = required_field(query, "service"), query.get("group", "").strip()
     rules = (await api.read_traffic(service))["rules"]
     rule = next((rule for rule in rules if canonical(rule["name"]) == CANARY), None)
-    fields: Row = {"current": rule, "groups": await _groups(api, service, rule)}
+    known = {canonical(row["group_id"]) for row in rule["groups"]} if rule else set()
+    running = await _running_groups(api, service)
+    # The next release comes first, because the groups of earlier ones would crowd it out.
+    new = sorted(running - known)
+    groups = [*new, *sorted(running & known), *sorted(known - running)][:SUGGESTED_GROUPS_MAX]
+    fields: Row = {"current": rule, "groups": groups, "is_change": canonical(group) in known}
+    if rule and len(new) == 1:
+        fields["next_group"] = new[0]
     if not (group and query.get("percent")):
         return PageContent(fields)
     try:
@@ -99,11 +106,10 @@ def _share_request(form: Form) -> Row:
     raise ConsoleError(HTTPStatus.BAD_REQUEST, "The share must be a number from 0 to 100, such as 10 or 0.5.")
 
 
-async def _groups(api: ApiClient, service: str, rule: Row | None) -> list[str]:
-    """Return group names to suggest: those of the rule, and those of the service's first instances."""
+async def _running_groups(api: ApiClient, service: str) -> set[str]:
+    """Return the canonical groups of the service's first instances. They are only suggestions."""
     instances = (await api.read("instances", service=service, limit=ROWS_MAX))["instances"]
-    rows = [row for row in instances if "imported_from" not in row] + (rule["groups"] if rule else [])
-    return sorted({canonical(row.get("group_id")).strip() or DEFAULT_GROUP for row in rows})[:SUGGESTED_GROUPS_MAX]
+    return {canonical(row.get("group_id")).strip() or DEFAULT_GROUP for row in instances if "imported_from" not in row}
 
 
 async def _preview(api: ApiClient, path: str, request: Row, query: Form) -> Row:

@@ -13,9 +13,7 @@ from artemis.api.common.times import duration, exact_duration, prose_time
 from artemis.api.console.tables import with_labels
 from artemis.api.console.values import preview
 from artemis.api.service.access.authenticator import DAY_MS
-from artemis.catalog.worker_ids import configured_id
 from artemis.common.text import plural
-from artemis.model import Instance
 
 EVENT_LABELS = {
     "pull-out": "pulled out",
@@ -69,10 +67,13 @@ def state_of(row: Mapping[str, Any]) -> tuple[str, str]:
     """Return the label and the CSS class of a listed instance.
 
     The class follows ``routing_state``. For an instance that is down or held (kept listed although it may be dead), the
-    label gives the cause: its registered status, ``silent`` or ``stale``.
+    label gives the cause: its registered status, ``silent`` or ``stale``. An instance without a traffic share
+    looks like a pulled-out one, because both are left out on purpose.
     """
     state = row["routing_state"]
     label = row["state"] if state in ("down", "held") else state.replace("-", " ")
+    if row.get("no_share"):
+        return f"{label}, no requests", "out" if state == "up" else mark(state)
     return label, mark(state)
 
 
@@ -112,15 +113,6 @@ def is_link(url: str | None) -> bool:
     return (url or "").lower().startswith(("http://", "https://"))
 
 
-def pull_out_id(row: Mapping[str, Any]) -> str:
-    """Return the id by which to pull out (drain) a listed instance.
-
-    Worker processes of one application register separately, and are pulled out by their shared configured id.
-    """
-    instance = Instance(service_id=row["service_id"], instance_id=row["instance_id"], metadata=row.get("metadata"))
-    return configured_id(instance, row.get("imported_from")) or instance.instance_id
-
-
 FILTERS = {
     "address": address_of,
     "count": "{:,}".format,
@@ -135,7 +127,6 @@ FILTERS = {
     "percent": percent,
     "plural": plural,
     "preview": preview,
-    "pull_out_id": pull_out_id,
     "size": size_text,
     "split_at_ports": split_at_ports,
     "state": state_of,

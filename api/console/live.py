@@ -60,6 +60,7 @@ class ChangeNotifier:
             age,
             # These can change without a new revision.
             len(registry.primaries.elections),
+            registry.traffic.operations.digest,
             registry.tokens.digest,
             registry.losses.checksum,
         )

@@ -23,7 +23,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import RedirectResponse, Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
-from artemis.api.console import canary, coordination, instance, key_versions, losses, tokens
+from artemis.api.console import canary, coordination, drains, instance, key_versions, losses, tokens
 from artemis.api.console.actions import ACTIONS, CAVEATS, perform_action, preview_action
 from artemis.api.console.api_client import ApiClient, ConsoleError, Row
 from artemis.api.console.content import PageContent, build_url
@@ -159,7 +159,7 @@ class Console:
         environment = Environment(
             loader=FileSystemLoader(PACKAGE_DIR / "templates"), autoescape=True, lstrip_blocks=True, auto_reload=False
         )
-        environment.filters |= FILTERS
+        environment.filters |= FILTERS | drains.FILTERS
         environment.filters["time"] = lambda at_ms: timestamp(at_ms, self._now_ms())
         environment.filters["filter_time"] = filter_time
         environment.filters["last_use"] = lambda at_ms: last_use(at_ms, self._now_ms())

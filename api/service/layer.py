@@ -112,7 +112,7 @@ class ServiceLayer:
         self.rules = RuleService(node, self.traffic, filters, settings.region_id)
         self.eureka = EurekaService(node, self.registration, self.traffic, validator, self.authorizer, self.clock)
         self.counter = ServiceCounter(node)
-        self.inventory = InventoryService(node, self.clock, self.counter)
+        self.inventory = InventoryService(node, self.router, self.clock, self.counter)
         self.mirror = MirrorService(node, self.registration, self.inventory, self.router, validator, self.authorizer)
         self.reports = ReportService(node, self.router, self.clock, self.counter)
         self.recorder = recorder or Recorder(node, now_ms, Store(None))

@@ -61,7 +61,7 @@ async def instances(deps: Dependencies, request: DialectRequest) -> ApiResponse:
         raise bad_request("service: is required with instance")
 
     read = await wait_for_read(deps, request)
-    page, cursor = await deps.layer.inventory.instances(wanted)
+    page, cursor = await deps.layer.inventory.instances_with_traffic(wanted)
     return report(request, read, {"instances": [_instance_fields(*row) for row in page], "next": encode_cursor(cursor)})
 
 

@@ -182,7 +182,7 @@ RegisteredInstance = derive(
     required=" ".join(
         (
             "service_id instance_id port",
-            *(set(InstanceState._fields) - {"permanent", "imported_from", "team", "only_rolled_back"}),
+            *(set(InstanceState._fields) - {"permanent", *InstanceState._field_defaults}),
         )
     ),
     omit="health",
@@ -191,6 +191,8 @@ RegisteredInstance = derive(
     permanent=described(bool, "The instance has no lease. `lease_ttl_ms` and `lease_left_ms` are 0."),
     verdict=described(model.Verdict, "The worst verdict of its checks. Absent without checks."),
     pulled_out=described(bool, "Whether an operator has pulled it out. Absent without checks."),
+    pulled_out_by=described(list[TargetFields], "The targets whose pull-outs cover it."),
+    no_share=described(bool, "It serves, but the rule `canary` or its own weight gives it no requests."),
     checks=list[CheckState],
     available=described(bool, "The instance serves and is not held."),
     state=described(

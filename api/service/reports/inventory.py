@@ -20,7 +20,7 @@ from artemis.api.common.instance_states import State
 from artemis.api.common.text import shown
 from artemis.api.service.access.read_limits import readable
 from artemis.api.service.clock import WallClock
-from artemis.api.service.discovery.routing import RoutingTable, warns
+from artemis.api.service.discovery.routing import EMPTY_TABLE, Router, RoutingTable, warns
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.counts import ServiceCounter, StateCounts, is_dismissed
 from artemis.api.service.slicing import (
@@ -34,6 +34,7 @@ from artemis.api.service.slicing import (
 )
 from artemis.api.service.sorting import Cursor, Sort, first_rows, health_rank
 from artemis.api.service.teams.usage import owner_of
+from artemis.api.service.traffic.target_fields import TargetFields, target_fields
 from artemis.catalog.machines import machine_of
 from artemis.catalog.part import Catalog
 from artemis.catalog.services import ServiceView
@@ -139,6 +140,7 @@ class ServiceCounts(Struct, frozen=True):
     held: int | UnsetType = UNSET
     """Instances that clients still get although they may be gone: protection holds them, or their import is stale."""
     warning: Annotated[int, Meta(description="Available instances with a check that warns.")] | UnsetType = UNSET
+    no_share: Annotated[int, Meta(description="Serving instances that get no requests.")] | UnsetType = UNSET
     canary: Annotated[bool, Meta(description="The rule `canary` gives several groups a weight.")] | UnsetType = UNSET
     failover: (
         Annotated[list[str], Meta(description="The other regions to which the service has failed over.")] | UnsetType
@@ -181,13 +183,18 @@ class InstanceState(NamedTuple):
     """The team that owns its service."""
     only_rolled_back: bool | UnsetType = UNSET
     """It would be available but for the rollback of its group."""
+    no_share: bool | UnsetType = UNSET
+    """It serves, but the rule ``canary`` or its own weight gives it no requests."""
+    pulled_out_by: list[TargetFields] | UnsetType = UNSET
+    """The targets whose pull-outs cover it."""
 
 
 class InventoryService:
     """Lists services and instances. Each method returns a page and the cursor of the next one, if there is one."""
 
-    def __init__(self, node: ReplicatedRegistry, clock: WallClock, counter: ServiceCounter) -> None:
+    def __init__(self, node: ReplicatedRegistry, router: Router, clock: WallClock, counter: ServiceCounter) -> None:
         self._node = node
+        self._router = router
         self._clock = clock
         self._counter = counter
 
@@ -211,14 +218,36 @@ class InventoryService:
             views = await self._having(views, query.wanted)
         if (sort := query.sort) is None:
             page, following = await _page([views], cursor_of, query)
-            return list(map(self._with_roles, await self._summarize(page, query))), following
+            return await self._completed(await self._summarize(page, query)), following
         matching = [view async for chunk in slices(views) for view in chunk if cursor_of(view)]
         rows, following = await paginate_sorted(
             [await self._summarize(matching, query)],
             lambda row: (sort.key(_service_value(row, sort.column)), canonical(row.service_id)),
             query,
         )
-        return list(map(self._with_roles, rows)), following
+        return await self._completed(rows), following
+
+    async def _completed(self, rows: Sequence[ServiceCounts]) -> list[ServiceCounts]:
+        """Add what the cached counts lack to the rows of a page."""
+        tables = await self._tables({canonical(row.service_id) for row in rows})
+        completed: list[ServiceCounts] = []
+        slicer = Slicer()
+        for row in rows:
+            shares = tables[canonical(row.service_id)].shares
+            no_share = sum(not share.weight for share in shares.values())
+            completed.append(replace(self._with_roles(row), no_share=no_share or UNSET))
+            await slicer.spend(len(shares))
+        return completed
+
+    async def _tables(self, service_ids: set[str]) -> dict[str, RoutingTable]:
+        """The routing tables, with shares, of some services (canonical ids). Each may cost a pass over its service."""
+        tables: dict[str, RoutingTable] = {}
+        slicer = Slicer(MEDIUM_BATCH_SIZE)
+        for service_id in service_ids:
+            view = self._node.registry.whole_service(service_id)
+            tables[service_id] = EMPTY_TABLE if view is None else await self._router.table(view)
+            await slicer.spend(len(tables[service_id].shares))
+        return tables
 
     def _with_roles(self, row: ServiceCounts) -> ServiceCounts:
         """Add the failover, primary and team. They are not cached, because they can change while no instance does."""
@@ -249,6 +278,31 @@ class InventoryService:
         """The instances whose id, address, machine name or URL contains ``query.text``."""
         page, following = await self.records(query)
         return [(record.instance, state) for record in page if (state := self._state_of(record))], following
+
+    async def instances_with_traffic(
+        self, query: InventoryQuery
+    ) -> tuple[list[tuple[Instance, InstanceState]], Cursor | None]:
+        """The page of ``instances`` with ``no_share`` and ``pulled_out_by``, which cost more."""
+        page, following = await self.records(query)
+        tables = await self._tables({record.service_id for record in page})
+        rows: list[tuple[Instance, InstanceState]] = []
+        async for chunk in slices(page, MEDIUM_BATCH_SIZE):
+            for record in chunk:
+                if (state := self._state_of(record)) is None:
+                    continue
+                if state.routing_state == State.PULLED_OUT:
+                    state = state._replace(pulled_out_by=self._pulled_out_by(record) or UNSET)
+                elif tables[record.service_id].excludes(record):
+                    state = state._replace(no_share=True)
+                rows.append((record.instance, state))
+        return rows, following
+
+    def _pulled_out_by(self, record: Record) -> list[TargetFields]:
+        """The targets that hide an instance. There is none if only Eureka's override hides it."""
+        hiding = self._node.registry.traffic.hiding(record.instance, record.key)
+        # A target may be stored both with and without its region, and one bring-back ends both.
+        targets = {replace(row.target.canonical, region_id=""): row.target for row in hiding}
+        return list(map(target_fields, targets.values()))
 
     async def records(self, query: InventoryQuery) -> tuple[list[Record], Cursor | None]:
         """The same page as the method ``instances`` returns, as stored records."""

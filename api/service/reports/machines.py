@@ -14,7 +14,7 @@ from artemis.api.service.discovery.routing import RoutingTable
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.counts import ServiceCounter
 from artemis.api.service.reports.inventory import InventoryQuery, paginate_sorted
-from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, chunks, slices, total_weight
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE, MEDIUM_BATCH_SIZE, Slicer, chunks, slices, total_weight
 from artemis.api.service.sorting import Cursor, health_rank
 from artemis.catalog.machines import machine_of
 from artemis.catalog.part import Catalog, machine_bucket
@@ -46,6 +46,9 @@ class MachineCounts(Struct):
     failing: Annotated[int, Meta(description="Instances that only their checks hide.")] | UnsetType = UNSET
     held: Annotated[int, Meta(description="Instances that only protection keeps in traffic.")] | UnsetType = UNSET
     warning: Annotated[int, Meta(description="Available instances with a check that warns.")] | UnsetType = UNSET
+    pulled_out_zones: (
+        Annotated[list[str], Meta(description="Those of its `zones` that are pulled out for all services.")] | UnsetType
+    ) = UNSET
 
 
 async def list_machines(
@@ -72,7 +75,16 @@ async def list_machines(
     # In the order of addresses, the machines of earlier pages need no counts.
     first_ip = query.after[0] if query.after and query.sort is None else ""
     machines = await _count_machines(node.registry, services, first_ip, query.scope)
-    return await paginate_sorted([machines], cursor_of, query)
+    page, following = await paginate_sorted([machines], cursor_of, query)
+    async for some in slices(page, HEAVY_BATCH_SIZE):
+        for machine in some:
+            machine.pulled_out_zones = _pulled_out_zones(node.registry, machine) or UNSET
+    return page, following
+
+
+def _pulled_out_zones(registry: Registry, machine: MachineCounts) -> list[str]:
+    targets = {zone_id: Target("zone", machine.region_id, zone_id=canonical(zone_id)) for zone_id in machine.zones}
+    return [zone_id for zone_id, target in targets.items() if registry.traffic.operations_on(target)]
 
 
 async def _addresses_with_problems(

@@ -43,9 +43,7 @@ def test_a_sick_instance_is_found_and_its_machine_goes_out_and_returns(page: Pag
     sign(page, "its disk fails")
     expect(page.locator("main")).to_contain_text("Pulled out.")
     assert look_up(here, service) == ["a"]
-    page.get_by_role("row", name="down").get_by_role("link", name="Bring back").click()
-    expect(page.locator("main")).to_contain_text("is still out: machine '10.1.0.2' is pulled out")
-    page.get_by_role("link", name="Bring back machine 10.1.0.2").click()
+    page.get_by_role("row", name="down").get_by_role("link", name="Bring back machine").click()
     sign(page, "new disk")
     expect(page.locator("main")).to_contain_text("still unavailable for another reason")  # one of them is down
     assert look_up(here, service) == ["a", "b"]

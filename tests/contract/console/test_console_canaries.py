@@ -183,3 +183,59 @@ def test_weights_that_were_staged_since_the_preview_are_shown_before_they_are_di
     assert shares(console)["next"] == "10%"
     console.confirm(action, again)
     assert shares(console)["next"] == share
+
+
+def test_consecutive_releases_need_only_the_links_of_the_pages():
+    console = Console()
+
+    def start(group):
+        for zone in "ab":
+            console.register(name=f"{group}-{zone}", group_id=group, zone_id=zone)
+
+    def check(page, percent_by_group):
+        """The page has these shares, and says of exactly the other serving instances that they get no requests."""
+        states = dict(page.rows("Instance", "State"))
+        assert {name[:2] for name, state in states.items() if state == "up"} == set(percent_by_group)
+        idle = [state for state in states.values() if not state.startswith("pulled out") and state != "up"]
+        assert set(idle) <= {"up, no requests Why?"}
+        assert (f"{len(idle)} without requests" in page.text) == ("without requests" in page.text) == bool(idle)
+        assert all(f"{group} {percent}%" in page.text for group, percent in percent_by_group.items())
+        promotable = {link.rpartition("=")[2] for link in page.links() if link.startswith("promote?")}
+        assert promotable == (set(percent_by_group) if len(percent_by_group) > 1 else set())
+
+    def follow(page, action, group):
+        return console.confirm(action, console.get(page.link(f"{action}?service=orders&group={group}")))
+
+    start("v1")
+    console.confirm("canary", preview(console, "100", "v1"))
+    stable = "v1"
+    for group, is_good in (("v2", True), ("v3", False), ("v4", True)):
+        start(group)
+        page = console.get("service", id="orders")
+        check(page, {stable: 100})
+        assert "canary?service=orders" in page.links()
+        form = console.get("canary", service="orders")
+        assert "Start a canary of orders" in form.text
+        assert [each["value"] for _, each in form.found if each.get("name") == "group"] == [group]
+        for percent in (10, 50):
+            page = console.confirm("canary", preview(console, str(percent), group))
+            check(page, {stable: 100 - percent, group: percent})
+        page = follow(page, "promote" if is_good else "roll-back", group)
+        stable = group if is_good else stable
+        check(page, {stable: 100})
+    check(follow(page, "roll-back", "v4"), {"v2": 100})
+
+
+@pytest.mark.slow
+def test_an_instance_without_a_share_is_marked_only_while_it_gets_no_requests(console):
+    def marked():
+        return [
+            row["instance_id"] for row in console.api.get("/api/instances").json()["instances"] if "no_share" in row
+        ]
+
+    console.register(name="b", group_id="stable", metadata={"weight": "0"})
+    assert marked() == ["b"]
+    console.confirm("canary", preview(console, "100"))
+    assert marked() == ["a", "b"]
+    console.register(name="c", group_id="next", status="down")
+    assert marked() == ["b"], "the group without a share is the last resort"

@@ -133,7 +133,7 @@ def test_the_buttons_of_a_worker_cover_its_restart(console):
         console.register("web", f"w-{pid}", region_id="", metadata={"artemis.worker-of": "w"})
 
     def follow(action):
-        link = console.get("service", id="web").link(f"{action}?service=web&instance=")
+        link = console.get("service", id="web").link(f"{action}?")
         return dict(parse_qsl(urlsplit(link).query, keep_blank_values=True))
 
     start(7)

@@ -243,6 +243,8 @@ def _fields(row: Row) -> Iterator[str]:
             yield from (printable(f"{name}.{key}: {text}") for key, text in value.items())
         elif name == "tags":
             continue  # they are part of the metadata
+        elif name in ("no_share", "pulled_out_by"):
+            continue  # the reasons say so in words
         elif name == "checks":
             yield from (printable(f"check: {_check_text(check)}") for check in value)
         elif value not in (None, ""):
