@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping, Sequence
 from functools import partial
-from itertools import islice
 from types import MappingProxyType
 
 from artemis.access.issuers import Issuers
@@ -248,10 +247,6 @@ class RegistryState(State):
         return (
             [each for each in found if each.service_id != NODES_SERVICE] if self.consul_nodes.has_instances else found
         )
-
-    def at_machine(self, ip: str, most: int) -> list[InstanceKey]:
-        """The keys of at most ``most`` instances at a canonical IP address."""
-        return [record.key for record in islice(self._catalog.at_machine(ip), most)]
 
     def subject_of(self, check: Check) -> Instance | None:
         """The instance that a check belongs to.

@@ -111,6 +111,7 @@ async def find(api: ApiClient, query: QueryParams) -> PageContent:
         results = [await api.read("why", instance=searched), await api.read("why", ip=searched)]
         past = [each for result in results for each in result["reasons"] if each["code"] in PAST_CODES]
         fields["past"] = list({tuple(each.values()): each for each in past}.values())
+        fields["notes"] = [each["text"] for each in results[-1]["reasons"] if each["code"] == "incomplete"]
         fields["has_more_past"] = any(result["truncated"] for result in results)
     text = f"{machine}:" if (machine := listing.value("machine")) else listing.value("text")
     command = _list_command(listing, "find" if text else "instances", text)

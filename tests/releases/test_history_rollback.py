@@ -38,6 +38,13 @@ def test_each_version_reads_and_continues_what_the_other_has_recorded(current, t
         set_status(node, "up", "drained")
         traffic(node, "pull-out")
         assert outages(node)[0]["drained"] == [(False, False, True)]
+        # A move and a removal are indexed by address, and have a field and a flag that the release does not know.
+        moved = {"region_id": "lab", "service_id": "moved", "instance_id": "a", "ip": "10.9.9.9"}
+        for port in (81, 82):
+            node.http.post("/api/registry/register", json={"instances": [moved | {"port": port}]})
+        node.http.post("/api/instances/unregister", json={"service_id": "moved", "instance_id": "a"})
+        recorded["moved"] = history(node, service="moved")["events"]
+        assert [each["event"] for each in recorded["moved"]] == ["unregistered", "replaced", "registered"]
 
     with old.node(tmp_path, ports, SIZE_FLAG) as node:
         assert {name: history(node, service=name)["events"] for name in recorded} == recorded

@@ -15,6 +15,7 @@ import httpx
 from artemis.access.tokens import ExtendedToken, Permission, PutExtendedToken, PutToken, Token
 from artemis.api.config.settings import HttpSettings
 from artemis.api.programs.cli import tools
+from artemis.part import StateLimits
 from tests.support.http import Api, snake_instance
 from tests.support.loopback import LoopbackCluster
 
@@ -92,8 +93,8 @@ def assert_command_exists(page: Elements) -> dict[str, Any]:
 class Console:
     """A node with its console, and a browser without scripts."""
 
-    def __init__(self, **settings: Any) -> None:
-        self.cluster = LoopbackCluster("n1", "n2")
+    def __init__(self, limits: StateLimits | None = None, **settings: Any) -> None:
+        self.cluster = LoopbackCluster("n1", "n2", limits=limits)
         self.node = self.cluster["n1"]
         self.api = Api(self.node, HttpSettings(region_id="lab", allowed_hosts=("node.test",), **settings))
         self.cookies: dict[str, str] = {}

@@ -226,7 +226,7 @@ def _event_fields(row: Row, *, collapse: bool) -> Fields:
     if changes := values.pop("changes", None):
         values["changes"] = list(cast(tuple[FieldChange, ...], changes))
     if isinstance(event, InstanceEvent):
-        del values["action"], values["deleted_token"]
+        del values["action"], values["deleted_token"], values["left"]
         if row.flags & Flag.TOMBSTONE:
             del values["zone_id"]
         if event.deleted_token is not None:

@@ -92,7 +92,7 @@ async def why(deps: Dependencies, deployment: Deployment, request: DialectReques
         given.get("region"), given.get("zone"), scope, dns_resolves_hosts=deployment.dns_resolves_hosts
     )
     if ip is not None:
-        findings = await diagnosis.of_machine(ip)
+        findings = await diagnosis.of_address(ip)
     elif service is None:
         findings = await diagnosis.of_instance_id(given["instance"])
     elif instance is None:

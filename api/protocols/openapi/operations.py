@@ -408,8 +408,8 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "explain",
             "Explain why an instance is not listed",
-            "Requires `service`, `instance` or both, or else `ip`, which may end in a port. `region` and `zone` locate "
-            "the client whose lookups miss the instance.",
+            "Requires `service`, `instance` or both, or else `ip`, which may have a port or be a URL. "
+            "`region` and `zone` locate the client whose lookups miss the instance.",
             response("Reasons", reasons=list[schemas.Reason], truncated=admin.Truncated),
             {
                 "reasons": [

@@ -232,7 +232,7 @@ Event = derive(
     events.LeaderEvent,
     TargetFields,
     required="at event",
-    omit="action",
+    omit="action left",
     at=Millis,
     event=events.EventName,
     actor=ActorInfo,

@@ -42,6 +42,7 @@ from artemis.api.service.history.model import (
     TokenEvent,
     TokenEventName,
 )
+from artemis.catalog.machines import addresses_of
 from artemis.catalog.roles import Election
 from artemis.catalog.tombstones import Tombstone
 from artemis.changes import InstanceChange
@@ -58,6 +59,8 @@ PUBLIC_METADATA = ("version", "weight")
 METADATA_CHANGES_MAX = 20
 VALUE_CHARACTERS_MAX = 200
 """Longer names and values in the changes of an event are truncated."""
+ADDRESS_CHARACTERS_MAX = 260
+"""Enough for the longest host name with a port."""
 
 _WITHOUT_CAUSE: dict[str, InstanceEventName] = {"new": "registered", "change": "changed", "delete": "removed"}
 """Event names of changes that have no cause. Before log format 4, expiry and unregistration were not told apart."""
@@ -103,6 +106,8 @@ def instance_row(change: InstanceChange, offset_ms: int, context: ChangeContext 
     detail = crashes.describe(change.crash) or _verdicts(change)
 
     changes: list[FieldChange] = []
+    is_own = change.source == "own"
+    left = public_addresses(instance) if is_own and change.removed else ()
     if former is not None and former.encoded != encoded:
         before = former.instance
         if _shown_fields(before) != _shown_fields(instance):
@@ -111,6 +116,8 @@ def instance_row(change: InstanceChange, offset_ms: int, context: ChangeContext 
             changes += _metadata_changes(before.metadata or {}, instance.metadata or {})
         # A registration with another address restarts the checks, which the change reports as their failure.
         has_moved = (before.ip, before.port, before.url) != (instance.ip, instance.port, instance.url)
+        if has_moved and is_own and not change.removed:
+            left = tuple(sorted({*public_addresses(before)} - {*public_addresses(instance)}))
         if has_moved and name in ("check-failed", "check-passed"):
             name, detail = "replaced", f"was {_endpoint(before)}, is {_endpoint(instance)}; {detail or 'no checks'}"
     if former is not None and not change.removed and _verdict(former.health) != _verdict(change.health):
@@ -123,6 +130,7 @@ def instance_row(change: InstanceChange, offset_ms: int, context: ChangeContext 
         is_minor,
         context.begins_outage,
         bool(context.deleted_token),
+        bool(left),
     )
     # Nobody registers a permanent instance again by itself, so its removal has all that is needed to reach it.
     needs_url = not instance.ip or (change.removed and former is not None and former.permanent)
@@ -143,18 +151,22 @@ def instance_row(change: InstanceChange, offset_ms: int, context: ChangeContext 
         url=public_url(instance.url) if needs_url else None,
         action=context.action,
         deleted_token=context.deleted_token,
+        left=left,
     )
     return Row(time_of(change, offset_ms), REVISION, change.revision, flags, event)
 
 
 @cache  # combining members of an enum takes longer than the rest of an event
-def _instance_flags(is_import: bool, is_effect: bool, is_minor: bool, begins_outage: bool, lost_token: bool) -> Flag:
+def _instance_flags(
+    is_import: bool, is_effect: bool, is_minor: bool, begins_outage: bool, lost_token: bool, has_left: bool
+) -> Flag:
     flags = Flag.IMPORTED_INSTANCES if is_import else Flag.LOCAL_INSTANCES
     for flag, applies in (
         (Flag.EXPANDED_ONLY, is_effect),
         (Flag.MINOR, is_minor),
         (Flag.OUTAGE, begins_outage),
         (Flag.AFTER_TOKEN_DELETION, lost_token),
+        (Flag.DEPARTURE, has_left),
     ):
         if applies:
             flags |= flag
@@ -276,6 +288,12 @@ def public_url(url: str | None) -> str | None:
     if _END_OF_PATH.search(before) or _ends_in_option(before, has_scheme=scheme is not None):
         return _clipped(f"{start}…")
     return _without_options(_clipped(start + _END_OF_PATH.split(after, maxsplit=1)[0]))
+
+
+def public_addresses(instance: Instance) -> tuple[str, ...]:
+    """The ``addresses_of`` an instance, without the secret parts of its URL."""
+    addresses = addresses_of(instance.replace(url=public_url(instance.url)) if instance.url else instance)
+    return tuple([each[:ADDRESS_CHARACTERS_MAX] for each in addresses])
 
 
 def _ends_in_option(text: str, *, has_scheme: bool) -> bool:

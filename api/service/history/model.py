@@ -72,6 +72,8 @@ class Flag(IntFlag):
     """An expiry that has a ``deleted_token``."""
     TOMBSTONE = 4_096
     """Made from a tombstone, which has no zone."""
+    DEPARTURE = 65_536
+    """A removal or a move that has ``left``, by which it is indexed."""
 
 
 NO_FLAGS: Final = Flag(0)
@@ -137,6 +139,8 @@ class InstanceEvent(_Event, frozen=True, tag=1):
     """The operator's action whose effect this is."""
     deleted_token: DeletedToken | None = None
     """For an expiry: the token with which the instance had registered, if it was deleted in between."""
+    left: tuple[str, ...] = ()
+    """The one or two ``public_addresses`` that an own instance no longer has. Not recorded before version 0.11.0."""
 
 
 class OperatorEvent(_Event, frozen=True, tag=2):

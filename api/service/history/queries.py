@@ -94,6 +94,33 @@ class Candidates(Struct, frozen=True):
     extent: Extent
 
 
+class AddressSelection(Struct, frozen=True, kw_only=True):
+    """The departures from an address, or from every port of a host."""
+
+    address: str
+    scope: ServiceScope | None
+    limit: int
+    removals: list[tuple[str, int, int]]
+    """The canonical service id, the time and the revision of the removals whose ports are wanted."""
+
+
+class StoredRemoval(NamedTuple):
+    """Where a removed instance was, beside its host."""
+
+    is_indexed: bool
+    port: int | None
+    url: str | None
+
+
+class Departures(Struct, frozen=True):
+    """The result of an ``AddressSelection``."""
+
+    rows: list[Row]
+    """The last departure of each instance."""
+    removals: dict[int, StoredRemoval]
+    """By revision."""
+
+
 class BucketRow(NamedTuple):
     """The serving instances in one interval: before its first change, the fewest after any, and after the last."""
 
@@ -275,6 +302,51 @@ def _latest_changes(connection: Connection, service_id: str, condition: str, lim
     rows = sorted(_decode_rows(text), key=lambda row: row.number, reverse=True)
     watermark_ms = _subject_watermark_ms(connection, [name], [])
     return Candidates(rows, len(rows) == limit, _extent(connection, "horizon", watermark_ms))
+
+
+def departures(connection: Connection, selection: AddressSelection) -> Departures:
+    """Read the latest departures from an address. Only its own entries of the indexes are visited."""
+    arguments: dict[str, object] = {"address": selection.address, "limit": selection.limit}
+    is_readable = "true"
+    if (scope := selection.scope) is not None:
+        is_readable = f"subject IN ({_SELECTED})"
+        arguments["exact"] = to_json([schema.subject(schema.INSTANCES_OF, name) for name in scope.exact])
+        arguments["prefixes"] = to_json([schema.subject(schema.INSTANCES_OF, prefix) for prefix in scope.prefixes])
+    found = " UNION ALL ".join(
+        f"SELECT subject, tag, at, number FROM events INDEXED BY {index}"
+        f" WHERE {schema.is_departure(address)} AND {address} {condition}"
+        for index, address in schema.DEPARTURE_INDEXES.items()
+        for condition in ("= :address", "BETWEEN :address || ':' AND :address || ';'")
+    )
+    # With ``max``, SQLite takes ``at`` from the same row.
+    ((text,),) = connection.execute(
+        f"""
+        SELECT group_concat(printf('[%d,%d,%d,%d,%s]', at, source, number, flags, body)) FROM (
+            SELECT subject, at, {REVISION} AS source, max(number) AS number FROM ({found}) WHERE +{is_readable}
+            GROUP BY subject, tag ORDER BY 4 DESC LIMIT :limit
+        ) CROSS JOIN events USING (subject, at, source, number)
+        """,
+        arguments,
+    )
+    return Departures(_decode_rows(text), _removals(connection, selection.removals))
+
+
+def _removals(connection: Connection, removals: list[tuple[str, int, int]]) -> dict[int, StoredRemoval]:
+    positions = [(schema.subject(schema.INSTANCES_OF, service_id), at, number) for service_id, at, number in removals]
+    port, url = (1 + InstanceEvent.__struct_fields__.index(name) for name in ("port", "url"))
+    ((text,),) = connection.execute(
+        f"""
+        SELECT group_concat(printf('"%d":%s', number, iif(
+            flags & {Flag.DEPARTURE}, '[true,null,null]',
+            json_array(json('false'), json_extract(body, '$[{port}]'), json_extract(body, '$[{url}]'))
+        )))
+        FROM json_each(?) CROSS JOIN subjects ON name = json_extract(value, '$[0]') CROSS JOIN events
+        ON subject = subjects.id AND at = json_extract(value, '$[1]') AND source = {REVISION}
+        AND number = json_extract(value, '$[2]')
+        """,
+        (to_json(positions),),
+    )
+    return json.decode(f"{{{text or ''}}}", type=dict[int, StoredRemoval])
 
 
 def series(connection: Connection, service_id: str, width_s: int, since_s: int) -> Series:

@@ -11,7 +11,7 @@ from artemis.api.load.processes import Processes
 from artemis.api.service.history import queries
 from artemis.api.service.history.outages import queries as outage_queries
 from artemis.api.service.history.outages.queries import OutageSelection, StoredOutages
-from artemis.api.service.history.queries import Candidates, Selection, Series
+from artemis.api.service.history.queries import AddressSelection, Candidates, Departures, Selection, Series
 from artemis.api.service.history.recorder import Recorder
 from artemis.errors import Unavailable
 
@@ -41,6 +41,9 @@ class StoredHistory:
         async def outage_start(service_id: str) -> Stored[Candidates]:
             return Stored(*await recorder.read(lambda each: queries.outage_start(each, service_id)))
 
+        async def departures(selection: AddressSelection) -> Stored[Departures]:
+            return Stored(*await recorder.read(lambda each: queries.departures(each, selection)))
+
         async def series(service_id: str, width_s: int, since_s: int) -> Stored[Series]:
             return Stored(*await recorder.read(lambda each: queries.series(each, service_id, width_s, since_s)))
 
@@ -50,6 +53,7 @@ class StoredHistory:
         self.select = _in_consensus(processes, "history", select)
         self.latest = _in_consensus(processes, "history-latest", latest)
         self.outage_start = _in_consensus(processes, "history-outage-start", outage_start)
+        self.departures = _in_consensus(processes, "history-departures", departures)
         self.series = _in_consensus(processes, "history-series", series)
         self.outages = _in_consensus(processes, "history-outages", outages)
 

@@ -17,6 +17,7 @@ from msgspec import Struct, json
 
 from artemis.api.service.history.model import (
     Event,
+    Flag,
     InstanceEvent,
     KeyEvent,
     LeaderEvent,
@@ -92,6 +93,19 @@ _UNCOUNT_OUTAGE: Final = """
     UPDATE outage_kinds SET periods = periods - 1, bytes = bytes - OLD.bytes WHERE kind = OLD.kind;
 """
 
+_LEFT_POSITION: Final = 1 + InstanceEvent.__struct_fields__.index("left")
+DEPARTURE_INDEXES: Final = {
+    f"departures_{position}": f"json_extract(body, '$[{_LEFT_POSITION}][{position}]')" for position in (0, 1)
+}
+"""An index for each of the addresses in ``InstanceEvent.left``, and the expression that it is sorted by."""
+
+
+def is_departure(address: str) -> str:
+    """The condition for the rows of one of the ``DEPARTURE_INDEXES``. A query must repeat it to use that index."""
+    # Without ``json_valid``, a damaged event could be neither indexed nor evicted.
+    return f"flags & {Flag.DEPARTURE} AND json_valid(body) AND {address} IS NOT NULL"
+
+
 # Added to a file when it is opened. The previous release goes on using such a file: SQLite maintains the indexes for
 # it, but it knows no new table, and reuses the ids of evicted subjects. So a new table must refer to subjects by name.
 # A change of a statement here or in ``TABLES`` needs a new name, or ``damage`` takes the old one for damaged.
@@ -99,6 +113,10 @@ ADDITIONS: Final = {
     "large_subjects": f"CREATE INDEX large_subjects ON subjects (bytes) WHERE {IS_LARGE_SUBJECT}",
     "empty_subjects": "CREATE INDEX empty_subjects ON subjects (id) WHERE events = 0",
     "horizons": "CREATE INDEX horizons ON subjects (substr(name, 1, 1), horizon) WHERE horizon > 0",
+    **{
+        name: f"CREATE INDEX {name} ON events ({address}, tag) WHERE {is_departure(address)}"
+        for name, address in DEPARTURE_INDEXES.items()
+    },
     # An ``Outage``. seen: the revision of its last transition. horizon: as for a subject, if earlier periods of its
     # service and kind were evicted.
     "outages": """CREATE TABLE outages (

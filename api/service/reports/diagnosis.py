@@ -6,31 +6,32 @@ or a failing check.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple, cast
 
 from artemis.access.actor import Actor
 from artemis.access.scopes import ServiceScope
 from artemis.api.common.checks.targets import describe_target
-from artemis.api.common.endpoints import address_of, endpoint_of
+from artemis.api.common.endpoints import address_of
 from artemis.api.common.instance_states import State
 from artemis.api.common.text import counted, shown
 from artemis.api.common.times import prose_time
 from artemis.api.service import crashes
-from artemis.api.service.access.read_limits import machines_in, may_read, readable
+from artemis.api.service.access.read_limits import may_read, readable
 from artemis.api.service.checks.text import status_text
 from artemis.api.service.clock import WallClock
 from artemis.api.service.discovery.omissions import explain_omission
 from artemis.api.service.discovery.routing import EMPTY_TABLE, Router, RoutingTable
 from artemis.api.service.discovery.service import has_instances
 from artemis.api.service.event_filters import actor_suffix
+from artemis.api.service.history.reads import StoredHistory
 from artemis.api.service.registration.input_warnings import warnings_of
+from artemis.api.service.reports.addresses import Address, AddressSearch, Departure
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices
 from artemis.api.service.spelling import closest_name
 from artemis.catalog.alarms import node_name_of
 from artemis.catalog.copies import is_without_share, mark_of
-from artemis.catalog.machines import canonical_address, machine_of
+from artemis.catalog.machines import canonical_address
 from artemis.catalog.worker_ids import configured_id, worker_prefix
 from artemis.changes import IMPORTED, OWN, InstanceChange
 from artemis.checks.table import Check
@@ -72,6 +73,7 @@ FindingCode = Literal[
     "link",
     "registration-warning",
     "team-share",
+    "incomplete",
 ]
 
 
@@ -94,6 +96,7 @@ class Diagnosis:
         registry: Registry,
         router: Router,
         clock: WallClock,
+        history: StoredHistory,
         region_id: str | None,
         zone_id: str | None,
         scope: ServiceScope | None,
@@ -107,6 +110,7 @@ class Diagnosis:
         self._router = router
         self._location = canonical(region_id), canonical(zone_id)
         self._clock = clock
+        self._history = history
 
     async def of_instance(self, service: str, instance: str) -> list[Finding]:
         """Everything that is known about an instance, in all regions."""
@@ -124,7 +128,7 @@ class Diagnosis:
             return [Finding("failover", text), *await self.of_instance(source, instance)]
         findings = await self._of_registered(keys) or [
             *await self._removals(
-                lambda key, _: (key.service_id, key.instance_id) == (service_id, instance_id), service_id
+                lambda key: (key.service_id, key.instance_id) == (service_id, instance_id), service_id
             ),
             *self._pending_pull_outs(
                 lambda at: (at.kind, at.service_id, at.name) == ("instance", service_id, instance_id)
@@ -152,7 +156,7 @@ class Diagnosis:
         if (more := len(omitted) - OMISSIONS_MAX) > 0:
             findings.append(Finding("omitted", f"Some views omit {counted(more, 'more instance')}."))
         if not available:
-            findings += reversed(await self._removals(lambda key, _: key.service_id == service_id, service_id))
+            findings += reversed(await self._removals(lambda key: key.service_id == service_id, service_id))
         if not records:
             findings += self._pending_pull_outs(lambda target: target.service_id == service_id)
         if not records and not any(finding.key for finding in findings):
@@ -169,58 +173,55 @@ class Diagnosis:
                 if record.instance_id == instance_id:
                     keys.append(record.key)
                 await slicer.spend()
-        gone = await self._removals(lambda key, _: key.instance_id == instance_id and may_read(scope, key.service_id))
+        gone = await self._removals(lambda key: key.instance_id == instance_id and may_read(scope, key.service_id))
         subject = "No instance" if scope is None else "No instance that this token may read"
         return await self._of_registered(keys) + gone or [
             self._never_seen(f"{subject} has registered with the id {shown(instance)}")
         ]
 
-    async def of_machine(self, address: str) -> list[Finding]:
-        """Everything that is known about the instances that are or were at an IP address, or at ``IP:port``."""
-        ip, port = _split_port(address)
-        scope = self._scope
-        keys = await self._keys_at(ip, self._registry.record_count if port else FINDINGS_MAX + 1)
-        gone = await self._removals(
-            lambda key, at: canonical_address(at or "") == ip and may_read(scope, key.service_id)
-        )
-        if port:
-            keys = [
-                key
-                async for chunk in slices(keys, HEAVY_BATCH_SIZE)
-                for key in chunk
-                if (record := self._registry.find(key)) and _port_of(record.instance) == port
-            ]
-            # A tombstone has no port. An instance whose changes are no longer retained may have had this one.
-            ports = await self._last_ports({finding.key for finding in gone})
-            gone = [finding for finding in gone if ports.get(finding.key, port) == port]
-        findings = await self._of_registered(keys)
-        if findings:
-            findings += gone
-        else:
-            findings = [
-                *await self._moved_from(ip, port),
-                *gone,
-                *self._pending_pull_outs(lambda at: at.kind == "server" and canonical_address(at.name) == ip),
-            ]
-        if any(finding.key for finding in findings):
-            return findings
-        if scope is not None:
-            return [self._never_seen(f"No instance that this token may read has registered with the address {address}")]
-        return [self._never_seen(f"No instance has registered with the address {address}"), *findings]
+    async def of_address(self, text: str) -> list[Finding]:
+        """Everything that is known about the instances that are or were at a host, at ``host:port`` or at a URL."""
+        address = Address.parse(text)
+        search = AddressSearch(self._registry, self._clock, self._history, address, self._scope, FINDINGS_MAX + 1)
+        found = await search.run()
+        findings = await self._of_registered(found.current) + await self._of_departures(address, found.former)
 
-    async def _keys_at(self, ip: str, limit: int) -> list[InstanceKey]:
-        if self._scope is None:
-            return self._registry.at_machine(ip, limit)
-        return [key async for key, machine in machines_in(self._registry, self._scope) if machine == ip]
+        if found.unknown_ports:
+            note = f"The port of {counted(found.unknown_ports, 'removed instance')} at {address.host} is not recorded."
+            findings.append(Finding("incomplete", f"{note} Search without the port to see all at this host."))
+        if not findings:
+            subject = "No instance" if self._scope is None else "No instance that this token may read"
+            findings.append(self._never_seen(f"{subject} has registered with the address {text}"))
+        # A limited token learns of a machine only through its own instances.
+        if not found.current and (found.former or self._scope is None):
+            findings += self._pending_pull_outs(
+                lambda at: at.kind == "server" and canonical_address(at.name) == address.host
+            )
+        if found.problem:
+            findings.append(Finding("incomplete", f"Earlier instances may be missing, because {found.problem}."))
+        return findings
 
-    async def _last_ports(self, keys: set[InstanceKey | None]) -> dict[InstanceKey | None, int]:
-        """The port in the latest retained change of each of these instances."""
-        return {
-            change.key: _port_of(change.instance)
-            async for chunk in slices(self._registry.history(), HEAVY_BATCH_SIZE)
-            for change in chunk
-            if change.type != "reload" and change.key in keys
-        }
+    async def _of_departures(self, address: Address, departures: Sequence[Departure]) -> list[Finding]:
+        """What has become of the instances that have left an address."""
+        keys = {each.key for each in departures}
+        removals = {each.key: each for each in await self._removals(lambda key: key in keys)} if keys else {}
+        findings: list[Finding] = []
+        for revision, at_ms, key, event in departures:
+            until = f"It was at {address.text} until {format_time(at_ms)}"
+            if (record := self._registry.find(key)) is not None:
+                text = f"It was at {address.text}. Since then it has registered at {_address(record.instance)}."
+                findings.append(Finding("replaced", text, key))
+            elif (removal := removals.get(key)) is not None:
+                tombstone = self._registry.tombstones.by_key.get(key)
+                was_removed_later = tombstone is not None and tombstone.revision > revision
+                findings.append(removal._replace(text=f"{until}. {removal.text}") if was_removed_later else removal)
+            elif event is not None and event.event in ("expired", "unregistered", "check-removed"):
+                findings.append(
+                    removal_finding(key, event.event, at_ms, event.address, event.actor, detail=event.detail)
+                )
+            else:
+                findings.append(Finding("removed", f"{until}, and is no longer registered.", key))
+        return findings
 
     async def _unknown(self, service: str, instance: str | None) -> Finding:
         """The finding for a service or instance without any trace. Its name may be misspelled."""
@@ -408,23 +409,7 @@ class Diagnosis:
                 break
         return moves
 
-    async def _moved_from(self, ip: str, port: int) -> list[Finding]:
-        """The instances that were recently at ``ip`` and ``port`` (0: any) and now have another address."""
-        moved: dict[InstanceKey, None] = {}
-        async for chunk in slices(self._registry.history()):
-            for each in chunk:
-                if each.type != "reload" and machine_of(each.instance) == ip and port in (0, _port_of(each.instance)):
-                    moved[each.key] = None
-        findings: list[Finding] = []
-        for key in moved:
-            record = self._registry.find(key)
-            if record is not None and may_read(self._scope, key.service_id):
-                former = address_of(ip, port) if port else ip
-                text = f"It was at {former}. Since then it has registered at {_address(record.instance)}."
-                findings.append(Finding("replaced", text, key))
-        return findings
-
-    async def _removals(self, wanted: Callable[[InstanceKey, str | None], bool], service_id: str = "") -> list[Finding]:
+    async def _removals(self, wanted: Callable[[InstanceKey], bool], service_id: str = "") -> list[Finding]:
         """Why instances are gone.
 
         If the canonical ``service_id`` ends in ``@region``, search the changes of imported instances.
@@ -436,11 +421,7 @@ class Diagnosis:
                 if change.type == "reload":
                     continue
                 findings.pop(change.key, None)
-                if (
-                    change.type == "delete"
-                    and change.because is None
-                    and wanted(change.key, machine_of(change.instance))
-                ):
+                if change.type == "delete" and change.because is None and wanted(change.key):
                     ended = format_time(change.at_ms or self._clock.past_ms(change.clock_ms))
                     if region:
                         text = f"The region {region} stopped exporting it at {ended}; ask that cluster why."
@@ -448,7 +429,7 @@ class Diagnosis:
                         text = f"It expired or was unregistered at {ended}."
                     findings[change.key] = Finding("removed", text, change.key)
         for key, row in self._registry.tombstones.by_key.items():
-            if wanted(key, row.ip):
+            if wanted(key):
                 detail = crashes.describe(row.crash)
                 renewed_at_ms = self._registry.wall_times.earlier_ms(row.at_ms, row.silent_ms)
                 found = removal_finding(
@@ -518,18 +499,6 @@ async def _workers_of(instance_id: str, records: Sequence[Record]) -> list[Insta
         for record in chunk
         if record.instance_id.startswith(prefix) and configured_id(record.instance, record.imported_from) == instance_id
     ]
-
-
-def _split_port(address: str) -> tuple[str, int]:
-    """The canonical host and the port of ``host``, ``host:port`` or ``[IPv6]:port``. The port is 0 if there is none."""
-    if match := re.fullmatch(r"([^:]+|\[.+\]):([0-9]{0,5})", address):
-        return canonical_address(match[1]), int(match[2] or 0)
-    return canonical_address(address), 0
-
-
-def _port_of(instance: Instance) -> int:
-    endpoint = endpoint_of(instance)
-    return instance.port if endpoint is None else endpoint[2]
 
 
 def _address(instance: Instance) -> str:

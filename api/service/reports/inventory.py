@@ -22,6 +22,7 @@ from artemis.api.service.access.read_limits import readable
 from artemis.api.service.clock import WallClock
 from artemis.api.service.discovery.routing import EMPTY_TABLE, Router, RoutingTable, warns
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.reports.addresses import Address
 from artemis.api.service.reports.counts import ServiceCounter, StateCounts, is_dismissed
 from artemis.api.service.slicing import (
     LIGHT_BATCH_SIZE,
@@ -307,10 +308,14 @@ class InventoryService:
     async def records(self, query: InventoryQuery) -> tuple[list[Record], Cursor | None]:
         """The same page as the method ``instances`` returns, as stored records."""
 
+        # An IPv6 address has many spellings, and needs brackets before a port, so text alone would miss it.
+        address = Address.parse(query.text)
+        is_ipv6 = ":" in address.host
+
         def cursor_of(record: Record) -> Cursor | None:
             key = record.key
             names = _searched_text(record.instance) if query.text else ""
-            if query.text not in canonical(names):
+            if query.text not in canonical(names) and not (is_ipv6 and address.is_of(record)):
                 return None
             if query.instance_id not in ("", key.instance_id):
                 configured = configured_id(record.instance, record.imported_from) if query.with_workers else None

@@ -12,6 +12,7 @@ from artemis.api.service.access.read_limits import readable
 from artemis.api.service.clock import WallClock
 from artemis.api.service.discovery.routing import Router
 from artemis.api.service.findings import HealthFinding, member_findings
+from artemis.api.service.history.reads import StoredHistory
 from artemis.api.service.outages.lost_services import service_findings
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.checks import CheckPage, CheckQuery, list_checks
@@ -57,8 +58,16 @@ class StateSummary(NamedTuple):
 class ReportService:
     """Status, leases, machines, checks and diagnosis. ``InventoryService`` lists services and instances."""
 
-    def __init__(self, node: ReplicatedRegistry, router: Router, clock: WallClock, counter: ServiceCounter) -> None:
+    def __init__(
+        self,
+        node: ReplicatedRegistry,
+        router: Router,
+        clock: WallClock,
+        counter: ServiceCounter,
+        history: StoredHistory,
+    ) -> None:
         self._node = node
+        self._history = history
         self._router = router
         self._clock = clock
         self._counter = counter
@@ -168,6 +177,7 @@ class ReportService:
             self._node.registry,
             self._router,
             self._clock,
+            self._history,
             region_id,
             zone_id,
             scope,

@@ -182,7 +182,11 @@ def hint_incomplete(found: Mapping[str, Any], since_ms: int) -> None:
 @click.command(cls=CliCommand, short_help="Explain why an instance is not available.")
 @click.argument("service", default="", shell_complete=service_names)
 @click.argument("instance", default="", shell_complete=instance_names)
-@single_option("--ip", metavar="IP[:PORT]", help="All local instances that are or were at this address.")
+@single_option(
+    "--ip",
+    metavar="IP[:PORT]",
+    help="All local instances that are or were at this address. It may also be a host name or a URL.",
+)
 @click.option("--region", metavar="REGION", help="Region of the client that does not find the instance.")
 @click.option("--zone", metavar="ZONE", help="Zone of the client that does not find the instance.")
 def why(service: str, instance: str, **filters: str | None) -> None:
