@@ -8,6 +8,7 @@ from starlette.datastructures import QueryParams
 
 from artemis.api.console.api_client import ApiClient, ConsoleError
 from artemis.api.console.content import EVENT_ROWS, PAGE_ROWS, PageContent, build_url, command_line
+from artemis.api.console.hints import key_hints, lock_hints, service_hints
 
 
 async def locks(api: ApiClient, query: QueryParams) -> PageContent:
@@ -29,11 +30,14 @@ async def locks(api: ApiClient, query: QueryParams) -> PageContent:
     except ConsoleError as error:
         if error.status != HTTPStatus.FORBIDDEN or consul is None:
             raise
-        return PageContent({"consul": consul}, path=build_url("keys", **held))
+        hints = [] if consul["entries"] else await lock_hints(api, prefix or "")
+        return PageContent({"consul": consul, "hints": hints}, path=build_url("keys", **held))
     past = await api.read("locks/history", **selection, limit=EVENT_ROWS, before=query.get("before"))
     path = build_url("locks", **selection, **position)
+    is_empty = not found["locks"] and not (consul and consul["entries"])
+    hints = await lock_hints(api, prefix) if prefix and is_empty else []
     return PageContent(
-        {"name": name, "found": found, "consul": consul, **past},
+        {"name": name, "found": found, "consul": consul, "hints": hints, **past},
         command_line("locks", name or prefix or ""),
         path,
     )
@@ -44,7 +48,8 @@ async def primaries(api: ApiClient, query: QueryParams) -> PageContent:
     service = query.get("service", "").strip()
     params = {"service_id": service or None, "after": query.get("after") or None, "limit": PAGE_ROWS}
     found = await api.read("primaries", **params)
-    return PageContent({"found": found}, command_line("primary list", service), build_url("primaries", **params))
+    fields = {"found": found, "hints": () if found["primaries"] else await service_hints(api, service)}
+    return PageContent(fields, command_line("primary list", service), build_url("primaries", **params))
 
 
 async def keys(api: ApiClient, query: QueryParams) -> PageContent:
@@ -64,12 +69,14 @@ async def keys(api: ApiClient, query: QueryParams) -> PageContent:
     params = {"prefix": prefix or None, "after": query.get("after") or None, "separator": "/", "values": "false"}
     params["partial"] = "true"
     try:
-        fields["found"] = await api.read("keys", **params, limit=PAGE_ROWS)
+        found = await api.read("keys", **params, limit=PAGE_ROWS)
     except ConsoleError as error:
         if error.status != HTTPStatus.FORBIDDEN:
             raise
         # The page keeps its form, so that the viewer can enter another prefix.
         return PageContent({**fields, "denial": error.message})
+    hints = () if found["entries"] or found.get("prefixes") else await key_hints(api, prefix)
+    fields = {**fields, "found": found, "hints": hints}
     return PageContent(fields, command_line("kv list", prefix), build_url("keys", **params, limit=PAGE_ROWS))
 
 

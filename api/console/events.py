@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from http import HTTPStatus
 from itertools import groupby
@@ -14,13 +14,22 @@ from artemis.api.console.content import build_url
 MINUTE_MS = 60_000
 
 
-def start_of_second(field: str, text: str) -> int:
+def _start_of_second(field: str, text: str) -> int:
     """Parse an ISO time (UTC by default), and return the first millisecond of that second. Raises ``ConsoleError``."""
     try:
         at = datetime.fromisoformat(text)
     except ValueError:
         raise ConsoleError(HTTPStatus.BAD_REQUEST, f"{field}: must be a time such as 2026-03-02T09:14") from None
     return max(0, int(at.replace(tzinfo=at.tzinfo or UTC).timestamp())) * 1000
+
+
+def time_range(filters: Mapping[str, str]) -> tuple[int, int | None]:
+    """The first and the last millisecond of the filters ``since`` and ``until``. Raises ``ConsoleError``."""
+    since_ms = _start_of_second("since", filters["since"]) if "since" in filters else 0
+    until_ms = _start_of_second("until", filters["until"]) + 999 if "until" in filters else None
+    if until_ms is not None and since_ms > until_ms:
+        raise ConsoleError(HTTPStatus.BAD_REQUEST, "Since is after Until, so nothing can match.")
+    return since_ms, until_ms
 
 
 def filter_time(at_ms: int | None) -> str | None:

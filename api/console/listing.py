@@ -89,8 +89,8 @@ class Listing:
         return f"{route}?{urlencode(params)}" if params else route
 
     async def read(self, api: ApiClient, route: str) -> Row:
-        """Fetch this page from the API."""
-        params: dict[str, list[str]] = {}
+        """Fetch this page from the API. If it is empty, it has ``hints``."""
+        params = {"explain": ["true"]}
         for name, value in self._api_params():
             params.setdefault(name, []).append(value)
         return await api.read(route, **params)

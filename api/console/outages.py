@@ -8,7 +8,8 @@ from collections.abc import Mapping
 from artemis.api.common.text import began_on_purpose, outage_kind
 from artemis.api.console.api_client import ApiClient, Row
 from artemis.api.console.content import PAGE_ROWS, PageContent, build_url, command_line
-from artemis.api.console.events import start_of_second, timeline_url
+from artemis.api.console.events import time_range, timeline_url
+from artemis.api.console.hints import service_hints, team_hints, time_hints
 from artemis.api.service.access.authenticator import DAY_MS
 
 OVERVIEW_OUTAGES = 100
@@ -19,10 +20,8 @@ async def outages(api: ApiClient, query: Mapping[str, str]) -> PageContent:
     """The periods in which nothing served a service."""
     names = ("service", "team", "since", "until", "orderly", "ongoing", "latest")
     filters = {name: text for name in names if (text := query.get(name, "").strip())}
-    since_ms = start_of_second("since", filters["since"]) if "since" in filters else 0
-    params: dict[str, str | int | None] = {**filters, "since": since_ms or None, "before": query.get("before") or None}
-    if "until" in filters:
-        params["until"] = start_of_second("until", filters["until"]) + 999
+    since_ms, until_ms = time_range(filters)
+    params = {**filters, "since": since_ms or None, "until": until_ms, "before": query.get("before") or None}
     found = await api.read("outages", **params, limit=PAGE_ROWS)
 
     options = [f"--{name}={filters[name]}" for name in ("team", "since", "until") if name in filters]
@@ -30,7 +29,13 @@ async def outages(api: ApiClient, query: Mapping[str, str]) -> PageContent:
     if params["before"]:
         options.append(f"--before={params['before']}")
     command = command_line("outages", filters.get("service", ""), options=options)
-    fields = {"found": _with_links(found), "filters": filters, "since_ms": since_ms}
+    fields: Row = {"found": _with_links(found), "filters": filters, "since_ms": since_ms}
+    if not found["outages"]:
+        fields["hints"] = [
+            *await service_hints(api, filters.get("service", "")),
+            *await team_hints(api, filters.get("team", "")),
+            *time_hints(api, since_ms),
+        ]
     return PageContent(fields, command, build_url("outages", **params))
 
 

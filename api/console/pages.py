@@ -11,7 +11,8 @@ from artemis.api.console.api_client import ApiClient, ConsoleError, Row
 from artemis.api.console.chart import PERIODS, chart_of
 from artemis.api.console.content import EVENT_ROWS, PAGE_ROWS, PageContent, build_url, command_line, target_of
 from artemis.api.console.coordination_pages import keys, locks, primaries
-from artemis.api.console.events import start_of_second
+from artemis.api.console.events import time_range
+from artemis.api.console.hints import actor_hints, service_hints, time_hints
 from artemis.api.console.instance import find_service, instance
 from artemis.api.console.listing import INSTANCE_FILTERS, Listing
 from artemis.api.console.losses import lost
@@ -75,8 +76,7 @@ async def service(api: ApiClient, query: QueryParams) -> PageContent:
         "chart": chart_of(name, availability),
         "period": period,
         "periods": PERIODS,
-        # Suggest other spellings only for a service that has no history.
-        "reasons": () if row or history["events"] else (await api.read("why", service=name, instance="-"))["reasons"],
+        "hints": () if row or history["events"] else await service_hints(api, name),
     }
     command = _list_command(listing, "instances", name) if listing.is_filtered else command_line("describe", name)
     return PageContent(fields, "" if listing.value("text") else command, listing.api_path("instances"))
@@ -150,15 +150,18 @@ async def history(api: ApiClient, query: QueryParams) -> PageContent:
     flags = ("by", "since", "until", "before", "include", "key_text")
     options = [f"--{name.replace('_', '-')}={params[name]}" for name in flags if params.get(name)]
     command = command_line("history", filters.get("service", ""), filters.get("instance", ""), options=options)
-    since_ms = start_of_second("since", filters["since"]) if "since" in filters else 0
-    if since_ms:
-        params["since"] = str(since_ms)
-    else:
-        params.pop("since", None)
-    if "until" in filters:
-        params["until"] = str(start_of_second("until", filters["until"]) + 999)
+    since_ms, until_ms = time_range(filters)
+    params["since"] = str(since_ms) if since_ms else None
+    params["until"] = None if until_ms is None else str(until_ms)
     found = await api.read("history", **params, limit=200, collapse="true")
-    fields = {"found": found, "filters": filters, "since_ms": since_ms}
+
+    hints: list[str] = []
+    # The events of keys, tokens and leaders are in the history of any service, even of one that does not exist.
+    if not any("service_id" in event for event in found["events"]):
+        hints += await service_hints(api, filters.get("service", ""), filters.get("instance", ""))
+    if not found["events"]:
+        hints += time_hints(api, since_ms) or await actor_hints(api, filters.get("actor", ""), **{**params, "by": None})
+    fields = {"found": found, "filters": filters, "since_ms": since_ms, "hints": hints}
     return PageContent(fields, command, build_url("history", **params, collapse="true"))
 
 
@@ -166,7 +169,9 @@ async def checks(api: ApiClient, query: QueryParams) -> PageContent:
     """Health checks, the worst verdict first, and how many have each verdict."""
     listing = Listing.parse("checks", query, ("service", "verdict"))
     params = {**dict(listing.params), "sort": "verdict", "after": listing.after or None, "limit": PAGE_ROWS}
-    fields = {"found": await api.read("checks", **params), "listing": listing, "nodes_service": NODES}
+    found = await api.read("checks", **params)
+    hints = () if found["checks"] else await service_hints(api, listing.value("service"))
+    fields = {"found": found, "listing": listing, "nodes_service": NODES, "hints": hints}
     options = [f"--verdict={verdict}" for verdict in listing.values("verdict")]
     command = "" if listing.value("text") else command_line("checks list", listing.value("service"), options=options)
     return PageContent(fields, command, build_url("checks", **params))
@@ -179,7 +184,9 @@ async def traffic(api: ApiClient, query: QueryParams) -> PageContent:
     found = await api.read("traffic", **params, limit=TRAFFIC_ROWS)
     out = [(target_of(row), row["orders"]) for row in found["out"]]
     path = build_url("traffic", **params)
-    return PageContent({"out": out, "found": found}, command_line("traffic", service), path)
+    # The pull-outs of machines and whole zones are listed for any service.
+    hints = () if found["rules"] else await service_hints(api, service)
+    return PageContent({"out": out, "found": found, "hints": hints}, command_line("traffic", service), path)
 
 
 async def regions(api: ApiClient, query: QueryParams) -> PageContent:
@@ -200,15 +207,17 @@ async def listeners(api: ApiClient, query: QueryParams) -> PageContent:
     service = query.get("service", "").strip() or None
     command = command_line("listeners", service or "", options=["--readers"])
     recent = await api.read("status/readers", service=service, limit=READERS_SHOWN)
+    # Clients that read all services are listed for any name.
+    fields = {"recent": recent, "hints": await service_hints(api, service or "")}
     try:
         found = await api.read("status/listeners", service=service, members="all")
     except ConsoleError as exc:
         if exc.status != HTTPStatus.FORBIDDEN:
             raise
         # A token that may read only some services sees their readers, but no watchers.
-        return PageContent({"found": None, "recent": recent}, command, build_url("status/readers", service=service))
+        return PageContent({**fields, "found": None}, command, build_url("status/readers", service=service))
     url = build_url("status/listeners", service=service, members="all")
-    return PageContent({"found": found, "recent": recent}, command, url)
+    return PageContent({**fields, "found": found}, command, url)
 
 
 PAGES: Mapping[str, Page] = {

@@ -51,7 +51,8 @@ async def services(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 
     read = await wait_for_read(deps, request)
     page, cursor = await deps.layer.inventory.services(wanted)
-    return report(request, read, {"services": list(map(to_fields, page)), "next": encode_cursor(cursor)})
+    hints = {} if page else await _hints(deps, wanted, text_is_service=True)
+    return report(request, read, {"services": list(map(to_fields, page)), "next": encode_cursor(cursor), **hints})
 
 
 async def instances(deps: Dependencies, request: DialectRequest) -> ApiResponse:
@@ -62,7 +63,9 @@ async def instances(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 
     read = await wait_for_read(deps, request)
     page, cursor = await deps.layer.inventory.instances_with_traffic(wanted)
-    return report(request, read, {"instances": [_instance_fields(*row) for row in page], "next": encode_cursor(cursor)})
+    rows = [_instance_fields(*row) for row in page]
+    hints = {} if page else await _hints(deps, wanted)
+    return report(request, read, {"instances": rows, "next": encode_cursor(cursor), **hints})
 
 
 async def machines(deps: Dependencies, request: DialectRequest) -> ApiResponse:
@@ -71,7 +74,15 @@ async def machines(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 
     read = await wait_for_read(deps, request)
     page, cursor = await deps.layer.reports.machines(wanted)
-    return report(request, read, {"machines": list(map(to_fields, page)), "next": encode_cursor(cursor)})
+    hints = {} if page else await _hints(deps, wanted)
+    return report(request, read, {"machines": list(map(to_fields, page)), "next": encode_cursor(cursor), **hints})
+
+
+async def _hints(deps: Dependencies, wanted: InventoryQuery, *, text_is_service: bool = False) -> Fields:
+    """The field ``hints`` of an empty list, if the request asks for it."""
+    if not wanted.explains:
+        return {}
+    return {"hints": await deps.layer.reports.filter_hints(wanted, text_is_service=text_is_service)}
 
 
 async def why(deps: Dependencies, deployment: Deployment, request: DialectRequest) -> ApiResponse:
@@ -114,7 +125,7 @@ async def why(deps: Dependencies, deployment: Deployment, request: DialectReques
 def inventory_query(
     deps: Dependencies, request: DialectRequest, columns: Sequence[str], *filters: str
 ) -> InventoryQuery:
-    names = ("text", "trouble", "warnings", "after", "limit", "sort", *filters)
+    names = ("text", "trouble", "warnings", "explain", "after", "limit", "sort", *filters)
     repeated = [(name, value) for name, value in request.query if name in REPEATED and name in names]
     if len(repeated) > REPEATS_MAX:
         raise bad_request(f"{', '.join(REPEATED)}: must be given at most {REPEATS_MAX} times")
@@ -128,9 +139,10 @@ def inventory_query(
     trouble, warnings = read_flag(given, "trouble"), read_flag(given, "warnings")
     scope = deps.layer.discovery.read_scope(request.principal, service_id)
     team, workers = canonical(given.get("team")), read_flag(given, "workers")
-    return InventoryQuery(
+    query = InventoryQuery(
         limit, after, text, service_id, instance_id, trouble, wanted, sort, region, warnings, scope, team, workers
     )
+    return query._replace(explains=read_flag(given, "explain"))
 
 
 def _sort(text: str, columns: Sequence[str]) -> Sort | None:

@@ -67,6 +67,7 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
         {"type": "boolean"},
     ),
     "warnings": ("With `trouble`: also count a check's warning as a problem.", {"type": "boolean"}),
+    "explain": ("If the list is empty, say why in `hints`.", {"type": "boolean"}),
     "checks:sort": (
         "`verdict` puts the worst verdict first. By default, the oldest check is first.",
         {**_TEXT, "enum": ["verdict"]},

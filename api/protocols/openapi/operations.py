@@ -428,16 +428,29 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             "listServiceCounts",
             "List services with the number of their instances",
             "Services whose name contains `text`, sorted by name and paginated.",
-            response("ServiceList", services=list[ServiceCounts], next=schemas.Next),
+            response("ServiceList", services=list[ServiceCounts], next=schemas.Next, hints=schemas.Hints),
             {"services": [{"service_id": "orders", "registered": 1, "in_traffic": 1, "up": 1, "zones": ["zone1"]}]},
-            ("text", *_FILTERS, "trouble", "warnings", "list:from", "services:sort", "after", "limit", *_READ),
+            (
+                "text",
+                *_FILTERS,
+                "trouble",
+                "warnings",
+                "explain",
+                "list:from",
+                "services:sort",
+                "after",
+                "limit",
+                *_READ,
+            ),
         ),
         DocumentedOperation(
             "listInstances",
             "List instances with their leases",
             "Instances whose id, address, machine or URL contains `text`, paginated. Includes instances that lookups "
             "hide.",
-            response("InstanceList", instances=list[schemas.RegisteredInstance], next=schemas.Next),
+            response(
+                "InstanceList", instances=list[schemas.RegisteredInstance], next=schemas.Next, hints=schemas.Hints
+            ),
             {
                 "instances": [
                     {
@@ -467,6 +480,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 *_FILTERS,
                 "trouble",
                 "warnings",
+                "explain",
                 "list:from",
                 "instances:sort",
                 "after",
@@ -478,7 +492,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             "listMachines",
             "List machines with the number of their instances",
             "Machines whose address or name contains `text`, paginated. A machine that is pulled out is always listed.",
-            response("MachineList", machines=list[MachineCounts], next=schemas.Next),
+            response("MachineList", machines=list[MachineCounts], next=schemas.Next, hints=schemas.Hints),
             {
                 "machines": [
                     {
@@ -494,7 +508,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                     }
                 ]
             },
-            ("text", "filter:zone", "trouble", "warnings", "machines:sort", "after", "limit", *_READ),
+            ("text", "filter:zone", "trouble", "warnings", "explain", "machines:sort", "after", "limit", *_READ),
         ),
         DocumentedOperation(
             "listLostServices",

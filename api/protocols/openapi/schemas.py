@@ -83,6 +83,7 @@ Held = described(
     "The instance stays listed but may be dead: protection holds it although its lease is overdue "
     "or its check would fail, or it is imported over a stale link.",
 )
+Hints = described(list[str], "With `explain`, if the list is empty: the filters that match nothing, for people.")
 Next = described(str, "The `after` of the next page. Absent on the last one.")
 Expected = described(
     int,

@@ -126,6 +126,8 @@ class InventoryQuery(NamedTuple):
     """Only the services of this team, or with ``NO_TEAM`` those without one."""
     with_workers: bool = False
     """``instance_id`` also selects the worker processes that were configured with it."""
+    explains: bool = False
+    """Whether an empty list is to have ``filter_hints``."""
 
 
 class ServiceCounts(Struct, frozen=True):

@@ -19,6 +19,7 @@ from artemis.api.service.reports.checks import CheckPage, CheckQuery, list_check
 from artemis.api.service.reports.cluster_limits import quota_warnings
 from artemis.api.service.reports.counts import ServiceCounter
 from artemis.api.service.reports.diagnosis import Diagnosis, Finding
+from artemis.api.service.reports.filter_hints import filter_hints
 from artemis.api.service.reports.inventory import InventoryQuery
 from artemis.api.service.reports.machines import MachineCounts, list_machines
 from artemis.api.service.reports.quotas import QuotaUsers
@@ -165,6 +166,10 @@ class ReportService:
     async def machines(self, query: InventoryQuery) -> tuple[list[MachineCounts], Cursor | None]:
         """One page of machines, and the cursor of the next."""
         return await list_machines(self._node, self._counter, query)
+
+    async def filter_hints(self, query: InventoryQuery, *, text_is_service: bool = False) -> list[str]:
+        """Why a list is empty, if a filter matches nothing even by itself."""
+        return await filter_hints(self._node.registry, query, text_is_service=text_is_service)
 
     async def checks(self, query: CheckQuery) -> CheckPage:
         return await list_checks(self._node.registry, query)
