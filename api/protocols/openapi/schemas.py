@@ -175,6 +175,7 @@ FailedInstance = derive(
     **_FAILURE,
 )
 FailedKey = derive("FailedKey", "A key that was refused or is unknown.", model.InstanceKey, required=_KEY, **_FAILURE)
+_OPTIONAL_STATE = {"permanent", "imported_from", "team", "only_rolled_back", "no_share", "pulled_out_by"}
 RegisteredInstance = derive(
     "RegisteredInstance",
     "An instance as it was registered, whether clients see it, and its lease.",
@@ -183,7 +184,7 @@ RegisteredInstance = derive(
     required=" ".join(
         (
             "service_id instance_id port",
-            *(set(InstanceState._fields) - {"permanent", *InstanceState._field_defaults}),
+            *(set(InstanceState._fields) - _OPTIONAL_STATE),
         )
     ),
     omit="health",
