@@ -150,5 +150,5 @@ def test_a_loss_keeps_the_lease_clock_running_until_it_expires():
     member = Member()
     member.lose("a")
     assert member.registry.clock_needed
-    member.wait(HOUR_MS)
+    member.wait(HOUR_MS + 1)  # the service's age is kept for a whole hour
     assert not member.registry.clock_needed

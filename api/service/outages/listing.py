@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import AsyncIterator, Collection, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -19,6 +19,8 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.teams.usage import owner_of
 from artemis.changes import ALL_SOURCES, Compacted
 from artemis.teams.model import NO_TEAM, Team
+
+ONGOING_PER_PAGE = 1_000
 
 
 class OutageQuery(NamedTuple):
@@ -78,6 +80,16 @@ class OutageList:
         older = outages[-1].position if found.has_more else None
         gaps = [gap for gap in found.gaps if gap.since_ms <= query.until_ms and gap.until_ms > query.since_ms]
         return OutagePage(outages, older, found.watermark_ms, gaps, problem)
+
+    async def ongoing(self, scope: ServiceScope | None, *, has_orderly: bool) -> AsyncIterator[list[Outage]]:
+        """Yield the pages of all periods whose end this member has not recorded."""
+        query = OutageQuery(limit=ONGOING_PER_PAGE, scope=scope, has_orderly=has_orderly, is_open_only=True)
+        while True:
+            page = await self.page(query)
+            yield page.outages
+            if page.older is None:
+                return
+            query = query._replace(before=page.older)
 
     async def dismissed_at(self, service_ids: Sequence[str], revision: int) -> set[str]:
         """Those of the services (canonical ids) whose open period was dismissed at this revision."""

@@ -20,7 +20,7 @@ from artemis.api.service.access.read_limits import may_read
 from artemis.api.service.clock import WallClock
 from artemis.api.service.context import CallContext, read_barrier
 from artemis.api.service.findings import HealthFinding
-from artemis.api.service.outages.listing import OutageList, OutageQuery
+from artemis.api.service.outages.listing import OutageList
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import slices
 from artemis.api.service.sorting import Cursor, first_rows
@@ -41,7 +41,6 @@ LOST_SERVICES_MAX = 50
 DISMISSALS_MAX = 100
 """The most services in one command."""
 
-_OUTAGES_PER_PAGE = 1_000
 _SAFE_IN_SHELL = re.compile(r"\w[\w.:/-]{0,99}", re.ASCII)
 _DESCRIPTIONS: dict[LossCause, str] = {
     "expired": "has no instances: the last one expired",
@@ -185,19 +184,15 @@ class LossService:
             names = (each.key.service_id for each in some)
             ongoing |= dict.fromkeys(name for name in names if name.startswith(prefix) and may_read(scope, name))
         # Only the history knows the other ongoing outages.
-        query = OutageQuery(limit=_OUTAGES_PER_PAGE, scope=scope, has_orderly=True, is_open_only=True)
-        while True:
-            page = await self._outages.page(query)
-            for outage in page.outages:
+        async for page in self._outages.ongoing(scope, has_orderly=True):
+            for outage in page:
                 if not outage.service_id.startswith(prefix):
                     continue
                 if (dismissal := outage.notes.dismissal) is None:
                     ongoing[outage.service_id] = None
                 elif since_revision is not None and dismissal.revision >= since_revision:
                     dismissed[outage.service_id] = None
-            if page.older is None:
-                return list(ongoing), [name for name in dismissed if name not in ongoing]
-            query = query._replace(before=page.older)
+        return list(ongoing), [name for name in dismissed if name not in ongoing]
 
     async def _commit(self, call: CallContext, command: DismissLosses, key: RequestId | None) -> list[str]:
         outcome = await commit(self._node, call, command, Reported, key)

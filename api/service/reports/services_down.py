@@ -8,11 +8,9 @@ from __future__ import annotations
 
 from artemis.access.scopes import ServiceScope
 from artemis.api.service.access.read_limits import may_read
-from artemis.api.service.outages.listing import OutageList, OutageQuery
+from artemis.api.service.outages.listing import OutageList
 from artemis.api.service.outages.lost_services import LossService
 from artemis.api.service.slicing import slices
-
-OUTAGES_PER_PAGE = 1_000
 
 
 async def count_services_down(losses: LossService, outages: OutageList, scope: ServiceScope | None) -> int:
@@ -23,12 +21,7 @@ async def count_services_down(losses: LossService, outages: OutageList, scope: S
     reported = [each.key.service_id for each in losses.current()]
     reported += [each.key.service_id for each in losses.interruptions()]
     down = {service_id async for some in slices(reported) for service_id in some if may_read(scope, service_id)}
-
-    query = OutageQuery(limit=OUTAGES_PER_PAGE, scope=scope, is_open_only=True, has_dismissed=False)
-    while True:
-        page = await outages.page(query)
+    async for page in outages.ongoing(scope, has_orderly=False):
         # A history that is behind gives an end to the periods that may have ended.
-        down.update(each.service_id for each in page.outages if each.until_ms is None)
-        if page.older is None:
-            return len(down)
-        query = query._replace(before=page.older)
+        down.update(each.service_id for each in page if each.until_ms is None and each.notes.dismissal is None)
+    return len(down)

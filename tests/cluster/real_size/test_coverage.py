@@ -70,7 +70,7 @@ OFF_THE_PATH = {
     "api.programs.cli.commands.readers api.protocols.admin.readers": "clients, not contents",
     "api.protocols.common.watchers": "clients, not contents",
     "api.protocols.admin.probes": "samples of /metrics",
-    "api.service.outages.lost_services": "dismissals by prefix; test_outages.py exceeds their page",
+    "api.service.outages": "dismissals by prefix, and the count of ongoing outages; test_outages.py exceeds their page",
     "api.programs.cli.commands.kv_impact": "small imports; test_large_registries.py exceeds their pages",
     "catalog.tombstones.ROWS_MAX outages.losses.ROWS_MAX": "limits of retention, beyond which rows are dropped",
     "api.config.file_reading": "reading of files; test_coordination_commands.py imports a larger one",

@@ -4,7 +4,7 @@ import pytest
 
 from artemis.api.config.settings import AccessSettings
 from artemis.api.console import outages
-from artemis.api.service.reports import services_down
+from artemis.api.service.outages import listing
 from tests.support.console import Console, Elements
 from tests.support.http import ADMIN, snake_instance
 
@@ -70,7 +70,7 @@ def notice(console, service):
 
 
 def test_every_cause_is_counted_before_lesser_problems_and_explained(monkeypatch):
-    monkeypatch.setattr(services_down, "OUTAGES_PER_PAGE", 2)
+    monkeypatch.setattr(listing, "ONGOING_PER_PAGE", 2)
     monkeypatch.setattr(outages, "OVERVIEW_OUTAGES", 2)
     console = Console()
     console.register("degraded", lease_ttl_ms=HOUR_MS)

@@ -10,7 +10,7 @@ from artemis.api.console import outages as console_outages
 from artemis.api.console.events import iso_time
 from artemis.api.console.viewer import COOKIE
 from artemis.api.service.history import search
-from artemis.api.service.outages import lost_services
+from artemis.api.service.outages import listing, lost_services
 from tests.support.console import HOSTILE, Console, Elements, assert_command_exists
 from tests.support.http import ADMIN, NOW_MS, Api, pull_out
 from tests.support.linked_node import at, three_regions
@@ -172,7 +172,7 @@ def test_the_row_of_a_retired_service_dismisses_it(console, steps, age_ms):
 
 def test_a_dismissal_by_prefix_covers_every_page_and_its_retry_names_the_same_services(console, monkeypatch):
     monkeypatch.setattr(lost_services, "DISMISSALS_MAX", 2)
-    monkeypatch.setattr(lost_services, "_OUTAGES_PER_PAGE", 2)
+    monkeypatch.setattr(listing, "ONGOING_PER_PAGE", 2)
     jobs = [f"job-{number}" for number in range(5)]
     for service_id in ("job-old", *jobs, "my-job-1"):
         console.register(service_id)

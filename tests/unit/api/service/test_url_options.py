@@ -5,6 +5,7 @@ import re
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from artemis.api.service.history import conversion
 from artemis.api.service.history.conversion import ChangeContext, instance_row, public_url, without_secrets
@@ -51,13 +52,13 @@ def test_a_stored_event_reads_like_a_new_one(before, after):
     new = event_of_move(before, after)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(conversion, "_START_OF_OPTIONS", re.compile("(?!)"))  # as in version 0.8.0
-        stored = event_of_move(before, after)
+        stored = replace(event_of_move(before, after), left=())
     read = without_secrets(stored)
     assert "SECRET" not in repr((new, read))
     assert without_secrets(new) is new
     assert (read.url, read.changes) == (new.url, new.changes)
     if ", is " not in f"{before}{after}":
-        assert read == new
+        assert read == replace(new, left=())
 
 
 def test_a_change_of_only_the_options_has_no_values_and_other_text_stays():
