@@ -5,7 +5,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from artemis import snapshot
+from artemis import formats, snapshot
 from artemis.cluster import backup
 from artemis.commands import LOG_FORMAT
 from artemis.keys.model import PutKey, WriteKeys
@@ -92,16 +92,18 @@ errors_ms = st.sampled_from([0, -MONTH_MS, MONTH_MS]) | st.integers(1 - NOW_MS, 
 @example([(("write", "a"), 0), (("lose", "a"), 0), (("wait", 1), MONTH_MS), (("wait", 7 * DAY_MS), -MONTH_MS)])
 @example([(("lose", "a"), MONTH_MS), (("lose", "b"), 0), (("lose", "c"), -MONTH_MS), (("wait", HOUR_MS), 0)])
 def test_the_same_log_retains_the_same_data_under_any_wall_clocks(steps):
-    right, wrong, former = Member(), Member(), Member(log_format=9)
+    right, wrong = Member(), Member()
+    # Later formats retain losses for longer.
+    by_lease_clock, by_wall_clock = Member(log_format=formats.SERVICE_AGES - 1), Member(log_format=9)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(losses, "ROWS_MAX", 2)
         for (action, argument), error_ms in steps:
             wrong.epoch_ms = NOW_MS + error_ms
             wrong.restart()
-            for member in right, wrong, former:
+            for member in right, wrong, by_lease_clock, by_wall_clock:
                 getattr(member, action)(argument)
             assert wrong.retained() == right.retained()
-            assert right.retained()[1:] == former.retained()[1:], "with a right clock, the formats must agree"
+            assert by_lease_clock.retained()[1:] == by_wall_clock.retained()[1:], "with a right clock, they must agree"
 
 
 def before(transition):
