@@ -108,15 +108,14 @@ class _Watcher:
 
     def _wait_for_change(self, revision: int, delay_s: float) -> None:
         """Wait for ``delay_s``. A change ends the wait early, because the state may be what made the command fail."""
-        from artemis.client import WatchChanges
+        from artemis.client import WatchChanges, WatchState
 
         deadline = time.monotonic() + delay_s
         time.sleep(RERUN_S_MIN)
         while (left_s := deadline - time.monotonic()) > 0:
             event = next(self._client.watch(self._services, since=revision, wait_s=min(left_s, POLL_S), reloads=True))
-            if not isinstance(event, WatchChanges) or event.changes:
+            if isinstance(event, WatchChanges | WatchState):
                 return
-            revision = event.revision
 
     def _emit(self, objects: list[JsonObject], lines: list[str]) -> bool:
         """Run the command, or print. Returns whether that has succeeded."""
