@@ -142,7 +142,7 @@ async def outages(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     services_down: int | UnsetType = UNSET
     if with_count:
         # Both wait for the history's database, so that a slow disk delays the response only once.
-        counting = count_services_down(deps.layer.losses, listing, wanted.scope)
+        counting = count_services_down(deps.layer.losses, deps.layer.counter, listing, wanted.scope)
         found, services_down = await asyncio.gather(listing.page(wanted), counting)
     else:
         found = await listing.page(wanted)

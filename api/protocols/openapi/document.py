@@ -147,7 +147,7 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
     "undismissed": ("Only outages that are not dismissed.", {"type": "boolean"}),
     "outages:count": (
         "Also count the services with an ongoing outage that is neither orderly nor dismissed, whatever the filters. "
-        "Lost and interrupted services count even if the history lacks them.",
+        "Lost, interrupted and failing services count whatever the history says.",
         {"type": "boolean"},
     ),
     "latest": ("Only the last matching outage of each service.", {"type": "boolean"}),

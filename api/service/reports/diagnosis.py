@@ -198,7 +198,9 @@ class Diagnosis:
                 lambda at: at.kind == "server" and canonical_address(at.name) == address.host
             )
         if found.problem:
-            findings.append(Finding("incomplete", f"Earlier instances may be missing, because {found.problem}."))
+            findings.append(
+                Finding("incomplete", f"Earlier instances may be missing on this member, because {found.problem}.")
+            )
         return findings
 
     async def _of_departures(self, address: Address, departures: Sequence[Departure]) -> list[Finding]:

@@ -99,7 +99,8 @@ async def filter_hints(registry: Registry, query: InventoryQuery, *, text_is_ser
     if text_is_service and query.text:
         names = [canonical(view.service_id) async for some in slices(views) for view in some]
         if not any(query.text in name for name in names):
-            hints.append(f"No service has {shown(query.text)} in its name.{await _did_you_mean(query.text, names)}")
+            text = f"No service with instances has {shown(query.text)} in its name."
+            hints.append(text + await _did_you_mean(query.text, names))
     return hints + [await each.hint() for each in await _unmet(list(_conditions(query.wanted)), views)]
 
 

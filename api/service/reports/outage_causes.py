@@ -101,21 +101,27 @@ class OutageReport:
             if isinstance(row.event, InstanceEvent) and not any(gap.ends_after(row) for gap in extent.gaps):
                 cause = await self._cause(service_id, row.event)
                 text = f"None has served since {format_time(row.at)}, when {cause}"
-                return Finding("outage", text + self._later_crash(service_id, row.at))
+                return Finding("outage", text + await self._later_crash(service_id, row.at))
         if not extent.detailed_since_ms:
             return Finding("outage", "None has ever served.")
         return Finding(
             "outage",
             f"None has served since {format_time(extent.detailed_since_ms)} or earlier. This member's history"
-            " is incomplete before then; another member may know more.",
+            " is incomplete before then; another member may know more." + await self._later_crash(service_id, 0),
         )
 
-    def _later_crash(self, service_id: str, since_ms: int) -> str:
+    async def _later_crash(self, service_id: str, since_ms: int) -> str:
         """A further sentence if the service pages for a crash after its outage began, or else nothing."""
         found = self._node.registry.interruptions.find(service_id)
         if found is None or found.because != "crashed" or found.at_ms <= since_ms:
             return ""
-        return f" Then {shown(found.key.instance_id)} crashed, at {format_time(found.at_ms)}."
+        how = "crashed"
+        stored = (await self._history.stored.latest(service_id, found.key.instance_id, FINDINGS_MAX)).found
+        rows = stored.rows if stored else []
+        for row in rows:
+            if row.at == found.at_ms and isinstance(row.event, InstanceEvent) and row.event.detail:
+                how = row.event.detail
+        return f" At {format_time(found.at_ms)}, {shown(found.key.instance_id)} {how}."
 
     async def _cause(self, service_id: str, event: InstanceEvent) -> str:
         text = f"the last one, {shown(event.instance_id)}, {_CAUSES.get(event.event, 'changed')}"

@@ -87,16 +87,28 @@ def test_every_cause_is_counted_before_lesser_problems_and_explained(monkeypatch
         text = notice(console, cause.__name__)
         assert text.startswith("This service is down since 22:13:"), text
         assert why in text
-    assert headline(console) == "All members are healthy. 6 services have ongoing outages."
+    assert headline(console) == "All members are healthy. 6 services have ongoing outages. 1 more has problems."
     console.node.disconnected.add("n2")
-    assert headline(console) == "n2 is unreachable. 6 services have ongoing outages."
+    assert headline(console) == "n2 is unreachable. 6 services have ongoing outages. 1 more has problems."
     console.node.disconnected.clear()
 
     console.confirm("dismiss", console.get(console.get("service", id="crash").link("dismiss?")))
     assert "The outage was dismissed" in notice(console, "crash")
     console.register("expire")
     assert notice(console, "expire") == ""
-    assert headline(console) == "All members are healthy. 4 services have ongoing outages."
+    assert headline(console) == "All members are healthy. 4 services have ongoing outages. 1 more has problems."
+
+
+def test_whatever_pages_is_counted_although_it_is_orderly_or_dismissed():
+    console = Console()
+    for name in "restarted", "dismissed":
+        console.register(name)
+    unregister(console, "restarted")
+    console.register("restarted", status="starting")
+    console.register("dismissed", status="down")
+    console.api.post("/api/lost-services/dismiss", {"service_ids": ["dismissed"]}).raise_for_status()
+    assert console.api.get("/api/outages?undismissed=true").json()["outages"] == []
+    assert headline(console) == "All members are healthy. 2 services have ongoing outages."
 
 
 @pytest.mark.slow

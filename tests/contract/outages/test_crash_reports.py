@@ -109,7 +109,7 @@ def test_a_crash_before_the_registration_turns_an_orderly_period_into_a_failure(
         ("unregistered", "db-1", None),
         ("registered", "db-1", None),
     ]
-    assert "Then 'db-2' crashed" in why(linked.api)[1]
+    assert why(linked.api)[1].endswith(" UTC, 'db-2' crashed with exit status 3.")
     assert "crashed with exit status 3" in linked.api.get("/ui/history?service=orders").text
 
     linked.add(at("lab", "orders"))

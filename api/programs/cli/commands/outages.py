@@ -90,7 +90,7 @@ def _row(outage: Mapping[str, Any]) -> tuple[object, ...]:
     elif "reason" in outage:  # Consul's maintenance mode has no author
         notes.append(outage["reason"])
     if kind == "failure" and began_on_purpose(outage):
-        notes.append("an instance was failing, down or lost")
+        notes.append("an instance was failing, down or lost, or crashed")
     if "dismissed" in outage:
         dismissal = outage["dismissed"]
         who = actor_text(dismissal.get("actor")) or dismissal.get("address")

@@ -419,7 +419,7 @@ def test_outages_lists_failures_and_on_request_orderly_stops(artemis, client) ->
         "",
     )
     assert [end == "ongoing" for end in done.column("TO")] == [True, True, False]
-    assert "an instance was failing, down or lost" in done.out.splitlines()[1]
+    assert "an instance was failing, down or lost, or crashed" in done.out.splitlines()[1]
     assert artemis("outages --ongoing").column("SERVICE") == ["vault", "web"]
     assert "add --orderly" in artemis("outages job").err
     assert artemis("outages --orderly --latest").column("KIND") == ["orderly", "failure", "failure"]
