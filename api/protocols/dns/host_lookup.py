@@ -93,7 +93,19 @@ class HostLookup:
             if self._former.aliases and any(outcome != "absent" for outcome in outcomes):
                 found = found._replace(aliases=self._former.aliases)
             found = self._search_outside_zone(found)
+        elif self._former.addresses is None or self._former.aliases:
+            found = found._replace(aliases=self._skipped_aliases(found))
         return self._keep_failed_families(found)
+
+    def _skipped_aliases(self, found: LookupResult) -> tuple[str, ...]:
+        """The names within our zone that glibc has passed over after SERVFAIL, as while their addresses are unknown.
+
+        Without them, a loop through such a name would go unnoticed, and lead to the addresses of another host.
+        """
+        if found.candidate not in self._candidates:
+            return ()
+        earlier = self._candidates[: self._candidates.index(found.candidate)]
+        return tuple(each for each in earlier if self._is_in_zone(each) and self._ask(each, "A") != "absent")
 
     def _may_have_reached_zone(self) -> bool:
         """Whether our own response may be why ``getaddrinfo`` has failed before it tried all search domains."""

@@ -211,6 +211,16 @@ async def test_any_loop_leads_to_the_next_search_domain(hosts, records, others):
         await m.expect("db", MOVED, *others)
 
 
+@with_glibc
+async def test_a_loop_is_found_although_our_own_zone_has_failed_for_one_of_its_names():
+    """That is the response to the first lookups, while the addresses in the loop are still unknown."""
+    records = {"pg.corp.example": [V4], "db.corp.example": [OTHER]}
+    async with machine(records, search="service.consul corp.example") as m:
+        m.faults["db.service.consul"] = "SERVFAIL"
+        await m.register(db=["pg"], pg=["db"])
+        await m.expect("db", V4)
+
+
 @pytest.mark.parametrize("host", ["db", "alias.corp.example"])
 @with_glibc
 async def test_a_result_within_the_zone_is_followed_without_the_resolver(host):
