@@ -396,4 +396,9 @@ def test_under_random_faults_healthy_instances_stay_listed_and_all_converge(star
     for number in flapping:
         if scenario.check(number).verdict == "failing":
             witnesses = {probe.member for probe in scenario.probes[number] if probe.result in (SILENT, REFUSED)}
-            assert len(witnesses & set(scenario.check(number).status.seen_by)) == 2
+            check = scenario.check(number)
+            # A later reason needs only one witness, so the change that hid the instance has the two.
+            changes = [each for each in scenario.registry.history() if each.key == check.key]
+            (status,) = [each for each in changes if each.because == "check-failed"][-1].health.checks
+            assert len(witnesses & set(status.seen_by)) == 2
+            assert witnesses >= set(check.status.seen_by)

@@ -275,7 +275,8 @@ while len(os.listdir("/proc/self/fd")) > descriptors:  # each heartbeat thread h
 def test_under_gevent_callbacks_run_in_the_applications_thread_and_nothing_leaks(run, client, service, tmp_path):
     with run(PATCH + PRELUDE + CALLBACKS, "application") as process:
         assert process.wait(120) == 0
-    assert client.lookup(service).instances == ()
+    # On a busy machine, an attempt to register that has timed out may arrive last, and then has to expire.
+    until(lambda: client.lookup(service).instances, equals=())
     assert "Traceback" not in (tmp_path / "log").read_text()
 
 
