@@ -95,7 +95,8 @@ def rank_lost_services_by_time_alone(patch: pytest.MonkeyPatch) -> None:
     Named("property/test_wall_clocks.py::test_the_same_log_retains_the_same_data_under_any_wall_clocks"),
 )
 def forget_losses_by_the_wall_clock(patch: pytest.MonkeyPatch) -> None:
-    rewrite(patch, Losses._forget_old, "self._deadlines.due(state.clock_ms)", "self._deadlines.due(state.at_ms)")
+    by_wall_clock = "[name for name, loss in self._by_service.items() if state.at_ms - loss.at_ms >= RETENTION_MS_MIN]"
+    rewrite(patch, Losses._forget_old, "self._deadlines.due(state.clock_ms)", by_wall_clock)
 
 
 @mutant("P9", "interruptions.Interruptions.on_failing", INTERRUPTIONS_MODEL)
