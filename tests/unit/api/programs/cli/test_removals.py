@@ -501,10 +501,12 @@ def test_run_forwards_signals_and_exits_while_the_notice_is_being_read(site, por
     script = f'trap "exit 7" USR1; {WAIT_FOR.format("reading")}; kill -USR1 $PPID; {WAIT_FOR.format("never")}'
     try:
         in_terminal(site, RUN.format(port=port, name="db-1", script=script), 7)
-        (reader,) = [each for each in threading.enumerate() if each.name == "notice"]
+        hanging = [each for each in threading.enumerate() if each.name in ("notice", "crash report")]
     finally:
         has_ended.set()
-    reader.join()
+    for thread in hanging:
+        thread.join()
+    assert sorted(thread.name for thread in hanging) == ["crash report", "notice"]
 
 
 @pytest.mark.slow
