@@ -31,7 +31,7 @@ class ClusterFacts(NamedTuple):
     alone: bool
     """This member is the only voter."""
     removal_suspended: bool
-    updates_reasons: bool = True
+    updates_reasons: bool
     """The log format lets a result change the reason of a verdict."""
 
 

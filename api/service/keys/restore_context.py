@@ -25,7 +25,7 @@ NAMED_PER_KEY_MAX = 5
 
 
 def _writers_since(table: VersionTable, key: str, revision: int) -> dict[Actor | str | None, KeyWriter]:
-    """Those who have changed ``key`` after ``revision``, the latest first."""
+    """The writers of ``key`` after ``revision``, by actor or address, the latest first."""
     writers: dict[Actor | str | None, KeyWriter] = {}
     for version in reversed(table.by_key.get(key, ())):
         if version.revision <= revision or version.is_repeat:

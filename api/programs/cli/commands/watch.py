@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 RETRY_S = 1.0
 POLL_S = 10.0
+"""The longest request while a failed command waits for a change."""
 RERUN_S_MIN, RERUN_S_MAX = 1.0, 60.0
 """The delays before a failed command is run again."""
 
