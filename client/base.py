@@ -20,6 +20,7 @@ from artemis.client.connection.pool import HttpPool
 from artemis.client.connection.responses import parse_known_leader
 from artemis.client.connection.tokens import AccessToken
 from artemis.client.coordination.campaigns import CampaignHandle
+from artemis.client.coordination.coordinator import Coordinator
 from artemis.client.coordination.keeper import DEFAULT_TTL_MS as SESSION_TTL_MS
 from artemis.client.coordination.key_view import reload_key_views
 from artemis.client.coordination.keys import KeysHandle, Value, to_bytes
@@ -139,6 +140,9 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
         and ``ARTEMIS_KEY``. ``arguments`` are passed to the constructor, and take precedence. With
         ``ARTEMIS_SERVERS=memory://``, the client uses a registry in this process, which requires the ``testing`` extra.
 
+        ``ARTEMIS_CONTEXT`` names a context of ``artemis context``, instead of ``ARTEMIS_SERVERS``. The other variables
+        override its files. It is ignored if ``nodes`` has other nodes than its own. The default context is never used.
+
         An empty variable counts as unset. A misspelled name, such as ``ARTEMIS_SERVER``, is an error unless the correct
         one is set too.
 
@@ -248,6 +252,11 @@ def access_token_of(client: AnyClient) -> AccessToken:
 def nodes_of(client: AnyClient) -> NodeSelector:
     """Return the node selector of a client, for the CLI commands that use the client."""
     return client._parts.factory.nodes
+
+
+def coordinator_of(client: AnyClient) -> Coordinator:
+    """Return the part of a client that keys and locks use, for the CLI commands that use the client."""
+    return client._for_handle().coordinator
 
 
 def probe_leader(client: AnyClient) -> bool:

@@ -121,6 +121,10 @@ class Connection:
         self.factory.session.is_closing = True
         self._pool.interrupt()
 
+    def interrupt_task(self, task: Any) -> None:
+        """Abort the long poll of one thread or task, which is a result of ``Runtime.current_task``."""
+        self._pool.interrupt_task(task)
+
     async def close_of_thread(self) -> None:
         """Close the connections that are tied to the current thread, because it ends."""
         await self._pool.close_of_thread()

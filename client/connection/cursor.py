@@ -75,9 +75,11 @@ class RevisionCursor(Cursor[WatchRequest, EventT]):
         """Watch after revision ``since``. With None, begin with the current state."""
         super().__init__()
         self._factory = factory
-        self._wait_s = wait_s
+        self.wait_s = wait_s
+        """Duration of each long poll."""
         self.revision = since
-        self._cluster_id: str | None = None
+        self.cluster_id: str | None = None
+        """The cluster that ``revision`` belongs to."""
         self._read_reason: ReadReason | None = "start" if since is None else None
         """Why the state has to be read, or None."""
         self._is_verifying = False
@@ -109,7 +111,7 @@ class RevisionCursor(Cursor[WatchRequest, EventT]):
         if self.revision is None or self._read_reason is not None or self._is_verifying:
             return WatchRequest(self._read_call(), is_poll=False)
         # After a failure, poll for only 1 ms, so that the caller learns at once that the watch works again.
-        wait_ms = max(1, int(self._wait_s * 1000)) if self.last_error is None else 1
+        wait_ms = max(1, int(self.wait_s * 1000)) if self.last_error is None else 1
         return WatchRequest(self._poll_call(self.revision, wait_ms), is_poll=True)
 
     def on_response(self, request: WatchRequest, result: Any, now: float) -> EventT | None:
@@ -123,11 +125,11 @@ class RevisionCursor(Cursor[WatchRequest, EventT]):
         # Pause to avoid a busy loop: once the retry budget is exhausted, a refused connection fails the call at once.
         self.postpone(now, self._factory.pause_s())
         # Without a cluster id, only reading the state reveals whether the cluster was rebuilt during the failure.
-        self._is_verifying = not self._cluster_id
+        self._is_verifying = not self.cluster_id
         return True
 
     def _on_poll(self, call: Call[Any], result: Any) -> EventT | None:
-        if is_other_cluster(self._cluster_id, call.cluster_id):
+        if is_other_cluster(self.cluster_id, call.cluster_id):
             self._read_reason = "rebuilt"
             return None
         if isinstance(result, Compacted):
@@ -135,7 +137,7 @@ class RevisionCursor(Cursor[WatchRequest, EventT]):
             return None
         self._move_to(result.revision, call)
         if not result.changes:  # avoid a busy loop if the node limits long polls to as little as 1 ms
-            self.postpone(self._requested_at, min(self._wait_s, REQUEST_INTERVAL_S_MIN))
+            self.postpone(self._requested_at, min(self.wait_s, REQUEST_INTERVAL_S_MIN))
         return self._changes_event(result)
 
     def _on_state(self, call: Call[Any], result: Any) -> EventT | None:
@@ -145,7 +147,7 @@ class RevisionCursor(Cursor[WatchRequest, EventT]):
         is_behind = False
         if isinstance(self.revision, int) and not isinstance(result, Compacted):
             is_behind = (result.revision or 0) < self.revision
-        if is_behind or is_other_cluster(self._cluster_id, call.cluster_id):
+        if is_behind or is_other_cluster(self.cluster_id, call.cluster_id):
             because = self._read_reason = "rebuilt"
         elif self._read_reason is None:  # an ordinary outage: the watch continues from its revision
             self._is_verifying = False
@@ -162,4 +164,4 @@ class RevisionCursor(Cursor[WatchRequest, EventT]):
     def _move_to(self, revision: int, call: Call[Any]) -> None:
         self.revision = revision
         if call.cluster_id is not None:
-            self._cluster_id = call.cluster_id
+            self.cluster_id = call.cluster_id

@@ -1,4 +1,4 @@
-"""Runs a watch in the background, to keep a cache up to date for as long as the client is open."""
+"""Runs a watch in the background, to keep a cache up to date until it is stopped or the client closes."""
 
 from __future__ import annotations
 
@@ -38,8 +38,14 @@ class Follower(Generic[EventT]):
         name: str,
         what: str,
         new_watch: Callable[[], Watch[EventT]] | None = None,
+        after_event: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """``name`` is that of the thread or task, and ``what`` describes it in the log."""
+        """``name`` is that of the thread or task, and ``what`` describes it in the log.
+
+        ``after_event`` may take long: readers of the cache no longer wait when it is called.
+        """
+        self._after_event = after_event
+        self._is_stopped = False
         self._connection = connection
         self._runtime = connection.runtime
         self._cursor = cursor
@@ -73,13 +79,15 @@ class Follower(Generic[EventT]):
 
     def is_stale(self, age_s: float) -> bool:
         """Whether a cache that a node last confirmed ``age_s`` seconds ago is not being kept up to date."""
-        if age_s > STALE_S or self._is_behind or self._cursor.last_error is not None:
+        if age_s > STALE_S or self._is_stopped or self._is_behind or self._cursor.last_error is not None:
             return True
         return not (self.is_running or self._is_starting)
 
     def before_read(self) -> None:
         """Make sure that the cache is being updated. With threads, also ``catch_up``. Raises ``ClientClosed``."""
         runtime = self._runtime
+        if self._is_stopped:
+            return
         # While the watch runs, any thread or event loop of its process may read the cache.
         if runtime.is_closed or runtime.pid != os.getpid() or not self.is_running:
             if not runtime.is_frozen_copy:
@@ -116,6 +124,14 @@ class Follower(Generic[EventT]):
             if self._watch is not None and self.is_running and not self._watch.interrupt() and not may_wait:
                 self._start()
 
+    def stop(self) -> None:
+        """End the background task for good, without waiting for it."""
+        with self._runtime.lock:
+            self._is_stopped = True
+            self._runtime.remove_reset_callback(self._reset)
+            if self._watch is not None:
+                self._watch.abort()
+
     def ensure_running(self) -> None:
         """Start the background task, unless it is running. Raises ``ClientClosed``."""
         self._runtime.check_usable()
@@ -125,7 +141,7 @@ class Follower(Generic[EventT]):
     def _restart(self) -> None:
         runtime = self._runtime
         with runtime.lock:
-            if self.is_running or self._is_starting:  # another thread or greenlet was faster
+            if self.is_running or self._is_starting or self._is_stopped:  # another thread or greenlet was faster
                 return
             if self._watch is not None:  # a fork or the end of an event loop has ended the previous task
                 now = runtime.clock()
@@ -175,6 +191,8 @@ class Follower(Generic[EventT]):
             self._is_behind = False
             self._end_catch_up()
             failures.succeeded()
+            if self._after_event is not None:
+                await self._after_event()
 
     def _end_catch_up(self) -> None:
         first_outcome = self._first_outcome

@@ -11,6 +11,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
+from contextlib import suppress
 from typing import Any, Generic, TypeVar, cast
 
 import httpx
@@ -78,6 +79,10 @@ class HttpPool(ABC, Generic[HttpT]):
     @abstractmethod
     def interrupt(self) -> None:
         """Abort pending long polls and other interruptible requests."""
+
+    @abstractmethod
+    def interrupt_task(self, task: Any) -> None:
+        """Abort the interruptible request of one thread or task. Any thread may call this."""
 
     async def close(self) -> None:
         """Close the idle connections, and the application's transport if it passed one."""
@@ -174,6 +179,9 @@ class BlockingPool(HttpPool[httpx.Client]):
     def interrupt(self) -> None:
         self._interruptible.interrupt_all()
 
+    def interrupt_task(self, task: threading.Thread) -> None:
+        self._interruptible.interrupt_thread(task)
+
     def _new_http(self) -> httpx.Client:
         transport: httpx.BaseTransport
         if self._options.transport is None:
@@ -214,13 +222,21 @@ class AsyncPool(HttpPool[httpx.AsyncClient]):
     def __init__(self, runtime: EventLoopRuntime, options: HttpOptions) -> None:
         super().__init__(runtime, options)
         self._spawn = runtime.spawn
-        self._interruptible = set[asyncio.Timeout]()
-        """Timeouts of the pending requests that ``interrupt`` aborts."""
+        self._interruptible: dict[object, asyncio.Timeout] = {}
+        """By task, the timeouts of the pending requests that ``interrupt`` aborts."""
 
     def interrupt(self) -> None:
-        for limit in self._interruptible:
-            if not limit.expired():
-                limit.reschedule(0.0)
+        for task in self._interruptible:
+            self._expire(task)
+
+    def interrupt_task(self, task: asyncio.Task[object]) -> None:
+        with suppress(RuntimeError):  # the event loop is closed
+            task.get_loop().call_soon_threadsafe(self._expire, task)
+
+    def _expire(self, task: object) -> None:
+        limit = self._interruptible.get(task)
+        if limit is not None and not limit.expired():
+            limit.reschedule(0.0)
 
     def _new_http(self) -> httpx.AsyncClient:
         transport: httpx.AsyncBaseTransport
@@ -237,8 +253,9 @@ class AsyncPool(HttpPool[httpx.AsyncClient]):
             timeout = httpx.Timeout(connect=timeout.connect, read=None, write=timeout.write, pool=timeout.pool)
         request = http.build_request(send.method, send.url, content=send.body, headers=send.headers, timeout=timeout)
         limit = asyncio.timeout(send.timeouts.total_s)
+        task = asyncio.current_task()
         if send.interruptible:
-            self._interruptible.add(limit)
+            self._interruptible[task] = limit
         try:
             async with limit:
                 response = await http.send(request, stream=send.may_stream)
@@ -248,7 +265,7 @@ class AsyncPool(HttpPool[httpx.AsyncClient]):
                         return await _begin_stream(response, stream, send.timeouts.total_s)
                     await response.aread()
         finally:
-            self._interruptible.discard(limit)
+            self._interruptible.pop(task, None)
         return HttpResponse(status=response.status_code, headers=dict(response.headers), body=response.content)
 
     async def _close_http(self, http: httpx.AsyncClient) -> None:

@@ -15,6 +15,7 @@ import os
 import select
 import socket
 import ssl
+import threading
 import time
 import weakref
 from collections.abc import Iterator
@@ -115,24 +116,37 @@ class InterruptibleSockets:
     """The sockets on which threads are blocked in long polls, so that ``close`` can wake them."""
 
     def __init__(self) -> None:
-        self._sockets = set[socket.socket]()
+        self._sockets: dict[socket.socket, threading.Thread] = {}
         self._ended = False
+        self._ended_threads = weakref.WeakSet[threading.Thread]()
 
     def add(self, connected: socket.socket) -> None:
-        """Track a socket. Raises ``OSError`` after ``interrupt_all``."""
-        self._sockets.add(connected)
-        if self._ended:
+        """Track a socket of this thread. Raises ``OSError`` if the thread has been interrupted."""
+        thread = threading.current_thread()
+        self._sockets[connected] = thread
+        if self._ended or thread in self._ended_threads:
             raise ConnectionAbortedError("the client is closed")
 
     def discard(self, connected: socket.socket) -> None:
-        self._sockets.discard(connected)
+        self._sockets.pop(connected, None)
 
     def interrupt_all(self) -> None:
         """Shut down all tracked sockets, and reject new ones."""
         self._ended = True
         for connected in self._sockets.copy():
-            with suppress(OSError):  # already closed
-                connected.shutdown(socket.SHUT_RDWR)
+            _shut_down(connected)
+
+    def interrupt_thread(self, thread: threading.Thread) -> None:
+        """Shut down the tracked socket of one thread, and reject its new ones."""
+        self._ended_threads.add(thread)
+        for connected, owner in self._sockets.copy().items():
+            if owner is thread:
+                _shut_down(connected)
+
+
+def _shut_down(connected: socket.socket) -> None:
+    with suppress(OSError):  # already closed
+        connected.shutdown(socket.SHUT_RDWR)
 
 
 class _ResponseStream(httpx.SyncByteStream):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Any, Generic
 
+from artemis.client.connection.actions import AttemptResult, SendRequest
 from artemis.client.connection.connection import Connection, Exchange
 from artemis.client.connection.cursor import Cursor, EventT, RevisionCursor, WatchRequest
 from artemis.client.errors import ClientClosed
@@ -26,6 +27,8 @@ class Watch(Generic[EventT]):
         self._cursor = cursor
         self.is_superseded = False
         """Another watch has taken over the cursor, so the response that this one waits for is discarded."""
+        self._task: object = None
+        """The thread or task that is making a request."""
 
     @property
     def has_ended(self) -> bool:
@@ -52,8 +55,9 @@ class Watch(Generic[EventT]):
     async def send(self, request: WatchRequest, exchange: Exchange | None = None) -> EventT | None:
         """Make one request, and give its outcome to the cursor. Raises the error of a failed request."""
         runtime = self._runtime
+        self._task = runtime.current_task()
         try:
-            result = await self._connection.read(request.call, runtime.stopping, exchange)
+            result = await self._connection.read(request.call, runtime.stopping, exchange or self._exchange)
             with runtime.lock:
                 if self.has_ended:
                     return None
@@ -65,6 +69,22 @@ class Watch(Generic[EventT]):
                 if self.has_ended or not self._cursor.on_error(request, exc, runtime.clock()):
                     return None
             raise
+        finally:
+            self._task = None
+
+    async def _exchange(self, send: SendRequest) -> AttemptResult:
+        if not self.is_superseded:
+            result = await self._connection.exchange(send)
+            if not self.is_superseded:
+                return result
+        # The call must not see the failure of an aborted request, which would count against the node.
+        raise ClientClosed("the watch has ended")
+
+    def abort(self) -> None:
+        """End the watch, and the long poll that it waits for."""
+        self.is_superseded = True
+        if (task := self._task) is not None:
+            self._connection.interrupt_task(task)
 
     def interrupt(self) -> bool:
         """Make the watch ask its cursor for a new request. Return False if it has to wait for a long poll first."""

@@ -8,7 +8,7 @@ from typing import Self, cast
 
 from artemis.client.coordination.campaigns import AsyncCampaign, CampaignHandle
 from artemis.client.coordination.key_versions import KeyHistory, RestoreResult, UndoResult
-from artemis.client.coordination.key_view import KeyView
+from artemis.client.coordination.key_view import KeyView, OnChange
 from artemis.client.coordination.key_watch import KeyEntry, KeyEvent
 from artemis.client.coordination.keys import AsyncKeys, Delete, KeysHandle, Put, Value
 from artemis.client.coordination.locks import AsyncLock, AsyncSession, LockHandle, SessionHandle
@@ -209,14 +209,17 @@ class Keys(KeysHandle):
         """
         return iterate_sync(AsyncKeys.watch(cast(AsyncKeys, self), prefix, since=since))
 
-    def follow(self, prefix: str = "", *, persist: bool = False) -> KeyView:
-        """Cache the keys that begin with ``prefix``, and keep them up to date until the client is closed.
+    def follow(self, prefix: str = "", *, persist: bool = False, on_change: OnChange | None = None) -> KeyView:
+        """Cache the keys that begin with ``prefix``, and keep them up to date until the view or the client is closed.
 
-        Following a prefix again returns the same view. The first call raises ``Unavailable`` during an outage, unless
-        ``persist`` is set and an earlier process has stored the keys. ``persist`` writes the values to ``cache_dir``,
-        unencrypted and readable only by the current user.
+        ``on_change`` is called in the background with a ``snapshot()`` after each later change, and may be ``async``.
+        The view is not updated while it runs, so several changes may come as one. Its exceptions are logged.
+
+        Following a prefix again with the same ``on_change`` returns the same view. The first call raises
+        ``Unavailable`` during an outage, unless ``persist`` is set and an earlier process has stored the keys.
+        ``persist`` writes the values to ``cache_dir``, unencrypted and readable only by the current user.
 
         Up to 16 MiB are stored for a prefix. Stored keys are ``stale`` until a node responds. They are not used if the
         token is refused.
         """
-        return run_sync(AsyncKeys.follow(cast(AsyncKeys, self), prefix, persist=persist))
+        return run_sync(AsyncKeys.follow(cast(AsyncKeys, self), prefix, persist=persist, on_change=on_change))

@@ -61,8 +61,8 @@ class Coordinator:
         self.connection = connection
         self.factory = connection.factory
         self.runtime = connection.runtime
-        self.key_views: dict[str, Any] = {}
-        """The ``KeyView`` of each followed prefix."""
+        self.key_views: dict[str, list[Any]] = {}
+        """The open ``KeyView`` objects of each followed prefix, one for each callback."""
         self._owned = set[OwnedResource]()
         self.runtime.on_reset(self._reset)
 

@@ -6,6 +6,7 @@ import logging
 import os
 from collections.abc import Iterable
 from contextlib import suppress
+from typing import NamedTuple, Protocol
 
 import msgspec
 
@@ -18,6 +19,22 @@ FILE_BYTES_MAX = DIRECTORY_BYTES_MAX // 4
 """A larger file would evict too many others."""
 
 
+class StoredKeys(NamedTuple):
+    state: KeyState
+    cluster_id: str | None
+    age_s: float
+
+
+class KeyStore(Protocol):
+    """Where a view keeps its keys for the next process."""
+
+    def load(self) -> StoredKeys | None:
+        """Return the stored keys, if there are any that can be used."""
+
+    def save(self, entries: Iterable[KeyEntry], revision: int, cluster_id: str | None) -> None:
+        """Store keys that a node has just confirmed. They may be the same as in the last call."""
+
+
 class _Content(msgspec.Struct):
     """The content of a cache file.
 
@@ -26,6 +43,7 @@ class _Content(msgspec.Struct):
 
     prefix: str
     entries: list[KeyEntry]
+    cluster_id: str | None = None
 
 
 class KeyCache:
@@ -36,8 +54,8 @@ class KeyCache:
         self._prefix = prefix
         self._is_failing = False
 
-    def load(self) -> tuple[KeyState, float] | None:
-        """Return the stored keys and their age in seconds. A damaged file is logged and ignored."""
+    def load(self) -> StoredKeys | None:
+        """Return the stored keys. A damaged file is logged and ignored."""
         try:
             data, age_s = self._file.read()
             content = msgspec.json.decode(data, type=_Content)
@@ -49,11 +67,11 @@ class KeyCache:
             logger.warning("ignored the cached keys %r in %s: %s", self._prefix, self._file.path, exc)
             return None
         revision = max((entry.revision for entry in content.entries), default=0)
-        return KeyState(revision, tuple(content.entries)), age_s
+        return StoredKeys(KeyState(revision, tuple(content.entries)), content.cluster_id, age_s)
 
-    def save(self, entries: Iterable[KeyEntry]) -> None:
+    def save(self, entries: Iterable[KeyEntry], revision: int, cluster_id: str | None) -> None:
         """Store keys that a node has just confirmed. A failure is logged once."""
-        data = msgspec.json.encode(_Content(self._prefix, sorted(entries, key=lambda entry: entry.key)))
+        data = msgspec.json.encode(_Content(self._prefix, sorted(entries, key=lambda entry: entry.key), cluster_id))
         try:
             if len(data) > FILE_BYTES_MAX:
                 raise ValueError(f"they take more than {FILE_BYTES_MAX >> 20} MiB")

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, field
+from typing import Any, Literal
 
 from msgspec import Struct
 
@@ -55,10 +55,14 @@ class KeyChanges(Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class KeyState:
-    """All keys with a prefix as of ``revision``, sorted by key. It replaces whatever the watcher knew."""
+    """All keys with a prefix as of ``revision``, sorted by key. It replaces whatever the watcher knew.
+
+    ``because`` is as in ``WatchState``.
+    """
 
     revision: int
     entries: tuple[KeyEntry, ...]
+    because: Literal["start", "compacted", "rebuilt"] = field(default="start", compare=False)
 
 
 KeyEvent = KeyState | KeyChanges | WatchInterrupted
@@ -161,7 +165,7 @@ class KeyCursor(RevisionCursor[KeyState | KeyChanges]):
             return None
         self._snapshot = _Snapshot()
         entries = tuple(snapshot.entries[key] for key in sorted(snapshot.entries))
-        return snapshot.revision, KeyState(snapshot.revision, entries)
+        return snapshot.revision, KeyState(snapshot.revision, entries, because)
 
     def _poll_call(self, revision: int, wait_ms: int) -> Call[KeyChanges | Compacted]:
         url = calls.poll_url("/keys/watch", {"prefix": self._prefix, "since": revision})
@@ -169,6 +173,28 @@ class KeyCursor(RevisionCursor[KeyState | KeyChanges]):
 
     def _changes_event(self, result: KeyChanges) -> KeyChanges:
         return result
+
+
+class RebuildFilter:
+    """Withholds the empty state of a rebuilt cluster, which means that nobody has written the keys again yet."""
+
+    def __init__(self) -> None:
+        self.is_withholding = False
+
+    def filter(self, event: KeyState | KeyChanges, *, had_keys: bool = True) -> KeyState | KeyChanges | None:
+        """Return the event to pass on, if any. The first keys of the new cluster are passed on as a state."""
+        if isinstance(event, KeyState):
+            is_rebuilt = self.is_withholding or event.because == "rebuilt"
+            self.is_withholding = is_rebuilt and had_keys and not event.entries
+            return None if self.is_withholding else event
+        if not self.is_withholding:
+            return event
+        if not event.changes:
+            return None
+        self.is_withholding = False
+        entries: dict[str, KeyEntry] = {}
+        apply_changes(entries, event.changes)
+        return KeyState(event.revision, tuple(entries[key] for key in sorted(entries)), "rebuilt")
 
 
 def apply_changes(entries: dict[str, KeyEntry], changes: Iterable[KeyChange], strip: int = 0) -> None:

@@ -13,7 +13,7 @@ from artemis.client.connection.watch import watch_events
 from artemis.client.coordination import calls
 from artemis.client.coordination.coordinator import Coordinator
 from artemis.client.coordination.key_versions import KeyHistory, RestoreResult, UndoResult
-from artemis.client.coordination.key_view import KeyView, follow_keys, read_keys
+from artemis.client.coordination.key_view import KeyView, OnChange, follow_keys, read_keys
 from artemis.client.coordination.key_watch import KeyCursor, KeyEntry, KeyEvent
 from artemis.client.coordination.locks import LockHandle, SessionHandle, token_headers_of
 from artemis.client.errors import ConditionFailed, LockLost
@@ -271,17 +271,20 @@ class AsyncKeys(KeysHandle):
         self._client.runtime.check_usable()
         return watch_events(self._client.connection, KeyCursor(self._client.factory, prefix, since))
 
-    async def follow(self, prefix: str = "", *, persist: bool = False) -> KeyView:
-        """Cache the keys that begin with ``prefix``, and keep them up to date until the client is closed.
+    async def follow(self, prefix: str = "", *, persist: bool = False, on_change: OnChange | None = None) -> KeyView:
+        """Cache the keys that begin with ``prefix``, and keep them up to date until the view or the client is closed.
 
-        Following a prefix again returns the same view. The first call raises ``Unavailable`` during an outage, unless
-        ``persist`` is set and an earlier process has stored the keys. ``persist`` writes the values to ``cache_dir``,
-        unencrypted and readable only by the current user.
+        ``on_change`` is called in the background with a ``snapshot()`` after each later change, and may be ``async``.
+        The view is not updated while it runs, so several changes may come as one. Its exceptions are logged.
+
+        Following a prefix again with the same ``on_change`` returns the same view. The first call raises
+        ``Unavailable`` during an outage, unless ``persist`` is set and an earlier process has stored the keys.
+        ``persist`` writes the values to ``cache_dir``, unencrypted and readable only by the current user.
 
         Up to 16 MiB are stored for a prefix. Stored keys are ``stale`` until a node responds. They are not used if the
         token is refused.
         """
-        return await follow_keys(self._client, prefix, persist=persist)
+        return await follow_keys(self._client, prefix, persist=persist, on_change=on_change)
 
 
 def _encode_step(step: Put | Delete) -> dict[str, object]:

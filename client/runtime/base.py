@@ -93,6 +93,10 @@ class Runtime(ABC):
         """Call ``callback`` in each new context, before anything else uses the client there."""
         self._reset_callbacks.append(callback)
 
+    def remove_reset_callback(self, callback: ResetCallback) -> None:
+        """Undo ``on_reset``."""
+        self._reset_callbacks.remove(callback)
+
     def _reset(self) -> None:
         is_fork = os.getpid() != self.pid
         self._begin_context()

@@ -125,9 +125,9 @@ def test_what_a_lagging_process_has_written_is_not_confirmed(running, tmp_path):
         client.keys.put("shop/color", "green")
         new = client.keys.list("shop/")
     current = key_cache.KeyCache(tmp_path, "shop/")
-    current.save(new)
-    key_cache.KeyCache(tmp_path, "shop/").save(old)
-    current.save(new)
+    current.save(new, 2, None)
+    key_cache.KeyCache(tmp_path, "shop/").save(old, 1, None)
+    current.save(new, 2, None)
     assert during_an_outage(tmp_path) == {"color": b"green"}
 
 
