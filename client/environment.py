@@ -7,7 +7,8 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
-from artemis.client.connection.nodes import split_nodes
+from artemis.client.connection.nodes import node_urls, split_nodes
+from artemis.client.contexts import CLUSTER_HEADER, context_in_environment, read_contexts
 from artemis.client.variables import read_variable, warn_about
 from artemis.common.text_files import parse_token
 from artemis.errors import InvalidInput
@@ -16,7 +17,7 @@ PREFIX = "ARTEMIS_"
 DEFAULT_SERVER = "http://127.0.0.1:8080"
 MEMORY = "memory://"
 """The value of ``ARTEMIS_SERVERS`` for a registry in the process's own memory."""
-_NAMES = ("SERVERS", "TOKEN", "TOKEN_FILE", "CACERT", "CERT", "KEY")
+_NAMES = ("CONTEXT", "SERVERS", "TOKEN", "TOKEN_FILE", "CACERT", "CERT", "KEY")
 _VARIABLE_OF = {
     "nodes": "ARTEMIS_SERVERS",
     "token": "ARTEMIS_TOKEN",
@@ -48,7 +49,8 @@ def client_arguments(overrides: Mapping[str, Any]) -> dict[str, Any]:
     _refuse_misspellings([name for name in _NAMES if not values[name]])
 
     arguments: dict[str, Any] = {}
-    if "nodes" not in overrides:
+    context = context_in_environment()
+    if "nodes" not in overrides and context is None:
         servers = values["SERVERS"] or DEFAULT_SERVER
         warn_about("ARTEMIS_SERVERS", servers.replace("\r", " "))  # split() removes carriage returns
         clusters_used.add(servers)
@@ -65,7 +67,24 @@ def client_arguments(overrides: Mapping[str, Any]) -> dict[str, Any]:
         arguments["cert"] = (certificate, key) if key else certificate
     elif values["KEY"] and "cert" not in overrides:
         raise InvalidInput("ARTEMIS_KEY", "requires ARTEMIS_CERT")
-    return {**arguments, **overrides}
+    arguments.update(overrides)
+    return arguments if context is None else _with_context(context, arguments)
+
+
+def _with_context(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
+    """Complete the arguments of a client from a context, unless they name other nodes than its own."""
+    context = read_contexts().get(name)
+    urls = node_urls(arguments.get("nodes", context.urls), tls=bool(context.cacert or context.cert))
+    if not {url.rstrip("/") for url in urls} <= {url.rstrip("/") for url in context.urls}:
+        return arguments
+    clusters_used.add(f"the context {name}")
+    defaults: dict[str, Any] = {"verify": context.cacert or True}
+    if context.cert:
+        defaults["cert"] = (context.cert, context.key) if context.key else context.cert
+    if "token" not in arguments:
+        defaults["token_file"] = context.token_file
+    headers = {**(arguments.get("headers") or {}), CLUSTER_HEADER: context.cluster}
+    return {**defaults, **arguments, "nodes": urls, "headers": headers}
 
 
 def environment_token(*, blank_is_unset: bool = False) -> str | None:
@@ -87,6 +106,8 @@ def with_variable_name(error: InvalidInput, overrides: Mapping[str, Any]) -> Inv
     if error.field in overrides or error.field not in _VARIABLE_OF:
         return error
     variable = _VARIABLE_OF[error.field]
+    if os.environ.get("ARTEMIS_CONTEXT") and not os.environ.get(variable):
+        return InvalidInput("ARTEMIS_CONTEXT", str(error))
     if error.field == "cert" and os.environ.get("ARTEMIS_KEY"):
         variable += " or ARTEMIS_KEY"
     return InvalidInput(variable, error.rule)

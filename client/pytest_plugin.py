@@ -17,6 +17,7 @@ from artemis.client.testing import MemoryRegistry
 
 # Set at import, because conftest.py and other plugins may import the application before this plugin's hooks run.
 os.environ["ARTEMIS_SERVERS"] = MEMORY
+os.environ.pop("ARTEMIS_CONTEXT", None)
 _clusters_used_before = sorted(clusters_used)
 
 

@@ -13,6 +13,7 @@ RAFT_PORT_OFFSET = 1_000
 NAME = "[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
 """Pattern for the names of members, clusters and tokens. No slash or leading dot, since it may name a directory."""
 NAME_RULE = "1 to 64 letters, digits, '.', '_' or '-', beginning with a letter or digit"
+DEFAULT_CLUSTER_NAME = "artemis"
 
 _ADDRESS = re.compile(r"(?:\[([0-9A-Fa-f:.]+)\]|[A-Za-z0-9._-]+):([0-9]{1,5})")
 

@@ -14,7 +14,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from artemis.api.config.addresses import NAME, NAME_RULE, Address, IpAddress, IpNetwork, Url
+from artemis.api.config.addresses import DEFAULT_CLUSTER_NAME, NAME, NAME_RULE, Address, IpAddress, IpNetwork, Url
 from artemis.api.config.rate_limits import DEFAULT_LIMITS, LIMIT_MAX, WINDOW_S
 from artemis.catalog.commands import Quota
 from artemis.cluster.upgrade_hold import PREVIOUS_FORMAT, PREVIOUS_RELEASE
@@ -25,7 +25,6 @@ from artemis.keys.versions import KeyVersionSettings
 from artemis.leases.protection import ProtectionSettings
 from artemis.traffic.model import LogBounds
 
-DEFAULT_CLUSTER_NAME = "artemis"
 SERVICE_ID_CHARACTERS_MAX = 1_024
 """Maximum length of a subscribed service id. Sessions store these ids, so their size must be bounded."""
 

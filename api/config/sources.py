@@ -100,7 +100,7 @@ IMAGE_PREFIX = ENV_PREFIX + "IMAGE_"
 
 DEFAULT_AUDIT_LINE = 'audit_file = "-"  # unless another line sets it'
 _NON_SETTINGS = frozenset(
-    f"{ENV_PREFIX}{name}" for name in ("CONFIG", "SERVERS", "TOKEN", "TOKEN_FILE", "CACERT", "CERT", "KEY")
+    f"{ENV_PREFIX}{name}" for name in ("CONFIG", "CONTEXT", "SERVERS", "TOKEN", "TOKEN_FILE", "CACERT", "CERT", "KEY")
 )
 """``ARTEMIS_CONFIG`` and the variables of the ``artemis`` command, which are not node settings."""
 

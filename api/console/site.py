@@ -23,6 +23,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import RedirectResponse, Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
+from artemis.api.config.addresses import DEFAULT_CLUSTER_NAME
 from artemis.api.console import canary, coordination, drains, instance, key_versions, losses, tokens
 from artemis.api.console.actions import ACTIONS, CAVEATS, perform_action, preview_action
 from artemis.api.console.api_client import ApiClient, ConsoleError, Row
@@ -123,6 +124,7 @@ class Console:
         self.live = ChangeNotifier(deps.node)
         self._node = deps.node
         self._now_ms = deps.layer.clock.now_ms
+        self._cluster_name = "" if deps.cluster_name == DEFAULT_CLUSTER_NAME else deps.cluster_name
         self._region_id = deps.settings.region_id
         self._resources = deps.resources
         self._guard = deps.layer.guard
@@ -279,6 +281,7 @@ class Console:
             # For viewers without the report. ``/readyz`` tells anybody as much.
             serving=serving,
             is_current=is_current(serving),
+            cluster=self._cluster_name,
             region=self._region_id if report else "",
             state=state,
             query=query,

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from artemis.api.config.settings import DEFAULT_CLUSTER_NAME, HttpSettings
+from artemis.api.config.addresses import DEFAULT_CLUSTER_NAME
+from artemis.api.config.settings import HttpSettings
 from artemis.api.http.admission import Admission
 from artemis.api.http.cache import EncodedChanges, EncodedServices
 from artemis.api.http.options import OptionReader
@@ -41,6 +42,7 @@ class Dependencies:
         self.processes = processes = processes or Processes()
         self.resources = ResourceLimits(settings.held_bytes_max, percent, settings.client_percent_exempt, processes)
         self.layer = ServiceLayer(node, settings, now_ms, authorizer, self.resources, filters, processes, recorder)
+        self.cluster_name = cluster_name
         self.admission = Admission(self.layer.guard, self.resources, cluster_name)
         self.options = OptionReader(settings)
         self.readers = RecentReaders(self.layer.authorizer)

@@ -6,12 +6,16 @@ those would never be complete, so only the variables that a run needs are kept.
 
 from __future__ import annotations
 
+import atexit
 import os
 import re
 import resource
+import shutil
 import signal
 import sys
+import tempfile
 import time
+from pathlib import Path
 
 KEPT = re.compile(
     r"""
@@ -49,6 +53,7 @@ def isolate() -> None:
             if NETWORK_ACCESS.fullmatch(name):
                 os.environ[FOR_DOWNLOADS + name] = value
     os.environ.update(FIXED)
+    _hide_contexts()
     time.tzset()
     os.umask(0o022)
 
@@ -60,6 +65,18 @@ def isolate() -> None:
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
         if signal.getsignal(number) == signal.SIG_IGN:
             signal.signal(number, lambda *_: None)
+
+
+def _hide_contexts() -> None:
+    """Keep commands from using the user's default context. Package managers still find their own settings."""
+    directory = Path(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"))
+    if os.path.exists(directory / "artemis"):
+        substitute = Path(tempfile.mkdtemp(prefix="artemis-config-"))
+        atexit.register(shutil.rmtree, substitute, ignore_errors=True)
+        for each in directory.iterdir():
+            if each.name != "artemis":
+                (substitute / each.name).symlink_to(each.absolute())
+        os.environ["XDG_CONFIG_HOME"] = str(substitute)
 
 
 def download_environment() -> dict[str, str]:

@@ -37,8 +37,8 @@ from artemis.api.common.checks.specs import CheckSpec
 from artemis.api.common.coordination import limits
 from artemis.api.common.endpoints import PORT_MAX, address_of, parse_host
 from artemis.api.common.teams.validation import FIELD_NAMES_MAX, validated_team
-from artemis.api.config.addresses import NAME, NAME_RULE
-from artemis.api.config.settings import DEFAULT_CLUSTER_NAME, SERVICE_ID_CHARACTERS_MAX
+from artemis.api.config.addresses import DEFAULT_CLUSTER_NAME, NAME, NAME_RULE
+from artemis.api.config.settings import SERVICE_ID_CHARACTERS_MAX
 from artemis.apply.ownership import Kind, ObjectRef
 from artemis.checks import definitions as health
 from artemis.common.text_files import parse_token

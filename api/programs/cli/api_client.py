@@ -18,6 +18,7 @@ import click
 from artemis.api.common.times import duration
 from artemis.api.programs.cli.options import options
 from artemis.api.programs.cli.output import EXIT_UNKNOWN, EXIT_USAGE, CommandError, hint, to_command_error, warn
+from artemis.api.programs.cli.target import Target, target
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 
 if TYPE_CHECKING:  # imported lazily, to keep --help fast
@@ -35,6 +36,7 @@ CONFIRMED_MS_MAX = 1_000
 
 _CONSISTENCY = "artemis.consistency"
 _IS_LONG = "artemis.is_long"
+_MEMBER_URLS = "artemis.member_urls"
 _PIPED_TOKEN = "artemis.piped_token"
 _PIPED_TLS = "artemis.piped_tls"
 
@@ -47,13 +49,32 @@ REQUEST_ID = click.option(
 
 
 def servers() -> list[str]:
-    """Return the URLs of ``--server``. The options for TLS imply https."""
+    """Return the URLs of ``--server``, or of the context. The options for TLS imply https."""
     from artemis.client.connection.nodes import node_urls, split_nodes
 
-    urls = node_urls(split_nodes(options().server), tls=bool(options().cacert or options().cert))
+    chosen = target()
+    uses_tls = bool(chosen.cacert or chosen.cert) or any(url.startswith("https:") for url in chosen.context_urls)
+    urls = node_urls(split_nodes(chosen.server), tls=uses_tls)
     if not urls:
         raise CommandError("--server must name a node, such as http://127.0.0.1:8080", EXIT_USAGE)
+    if chosen.context is not None:
+        _require_in_context(urls, chosen)
     return urls
+
+
+def _require_in_context(urls: Sequence[str], chosen: Target) -> None:
+    """Refuse to send the credentials of a context anywhere but to its servers, and the members that they name."""
+    from artemis.client.connection.nodes import redact_credentials
+
+    others = {url.rstrip("/") for url in urls} - {url.rstrip("/") for url in chosen.context_urls}
+    meta = click.get_current_context().meta
+    if others and _MEMBER_URLS not in meta:
+        with connect(chosen.context_urls) as client:
+            members = client.request("/api/status/report").content["members"]
+        meta[_MEMBER_URLS] = {each["url"].rstrip("/") for each in members if each["url"]}
+    if others := others - meta.get(_MEMBER_URLS, set()):
+        message = f"{redact_credentials(min(others))} is neither a server of the context {chosen.context!r}"
+        raise CommandError(f"--server: {message}, nor a member of its cluster", EXIT_USAGE)
 
 
 def timeout_s() -> float:
@@ -107,11 +128,17 @@ def _new_client(urls: Sequence[str], policy: RetryPolicy, with_token: bool = Tru
     logging.getLogger("artemis.client").addHandler(logging.NullHandler())  # commands report errors themselves
     verify, certificate = _tls()
     # The client reads a regular file itself, and again after a refusal.
-    token_file = options().token_file if with_token and not is_pipe(options().token_file) else None
+    token_file = target().token_file if with_token and not is_pipe(target().token_file) else None
     secret = token() if with_token and token_file is None else None
     with _token_file_errors():
         client = ArtemisClient(
-            urls, policy=policy, token=secret, token_file=token_file, verify=verify, cert=certificate
+            urls,
+            policy=policy,
+            token=secret,
+            token_file=token_file,
+            verify=verify,
+            cert=certificate,
+            headers=target().headers,
         )
     access_token_of(client).is_kept_for_all_calls = True
     return client
@@ -132,16 +159,18 @@ def http() -> httpx.Client:
     from artemis.client.connection.certificates import tls_context
 
     secret = token()
-    headers = {} if secret is None else {"authorization": f"Bearer {secret}"}
+    headers = target().headers
+    if secret is not None:
+        headers["authorization"] = f"Bearer {secret}"
     return httpx.Client(verify=tls_context(*_tls()), headers=headers, timeout=timeout_s(), trust_env=False)
 
 
 def token() -> str | None:
-    """Return the token from ``--token-file`` or ``ARTEMIS_TOKEN``, if any."""
+    """Return the token from ``--token-file``, the context or ``ARTEMIS_TOKEN``, if any."""
     from artemis.client.connection.tokens import read_token
     from artemis.client.environment import environment_token
 
-    if (path := options().token_file) is not None:
+    if (path := target().token_file) is not None:
         meta = click.get_current_context().meta
         with _token_file_errors():
             if not is_pipe(path):
@@ -150,7 +179,7 @@ def token() -> str | None:
                 meta[_PIPED_TOKEN] = read_token(path)
             return str(meta[_PIPED_TOKEN])
     try:
-        return environment_token()
+        return environment_token() if target().reads_token_variable else None
     except InvalidInput as exc:
         raise CommandError(str(exc), EXIT_USAGE) from exc
 
@@ -175,7 +204,7 @@ def _tls() -> tuple[ssl.SSLContext | str | bool, tuple[str, ...] | None]:
     """Return the ``verify`` and ``cert`` arguments for a client."""
     from artemis.client.connection.certificates import tls_context
 
-    given = options()
+    given = target()
     if given.key and not given.cert:
         raise CommandError("--key requires --cert", EXIT_USAGE)
     verify = str(given.cacert or "") or True

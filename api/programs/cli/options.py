@@ -22,6 +22,14 @@ F = TypeVar("F", bound=Callable[..., object])
 
 _KEY = "artemis.options"
 FILE = click.Path(path_type=Path, dir_okay=False)
+CONNECTION_VARIABLES = {
+    "server": "ARTEMIS_SERVERS",
+    "token_file": "ARTEMIS_TOKEN_FILE",
+    "cacert": "ARTEMIS_CACERT",
+    "cert": "ARTEMIS_CERT",
+    "key": "ARTEMIS_KEY",
+}
+"""The options that name a server or a credential, and their variables."""
 
 
 def seconds_or_zero(text: str) -> float:
@@ -92,9 +100,10 @@ def combine(*options: Callable[[F], F]) -> Callable[[F], F]:
 
 
 class Options(NamedTuple):
-    """The values of the common options."""
+    """The values of the common options. To connect, use ``target``, which also considers contexts."""
 
-    server: tuple[str, ...] = ("http://127.0.0.1:8080",)
+    context: str | None = None
+    server: tuple[str, ...] = ()
     token_file: Path | None = None
     cacert: Path | None = None
     cert: Path | None = None
@@ -110,28 +119,40 @@ def options() -> Options:
     return Options(**click.get_current_context().meta.get(_KEY, {}))
 
 
+def given_flags() -> set[str]:
+    """Return the names of the common options that are on the command line, before or after the command's name."""
+    names: set[str] = set()
+    context: click.Context | None = click.get_current_context()
+    while context is not None:
+        sources = {each.name or "": context.get_parameter_source(each.name or "") for each in _TOP_LEVEL}
+        names.update(name for name, source in sources.items() if source is ParameterSource.COMMANDLINE)
+        context = context.parent
+    return names
+
+
 def _remember(context: click.Context, option: click.Parameter, value: Any) -> None:
     if value:  # options after the command name are parsed last, so they win
         context.meta.setdefault(_KEY, {})[option.name] = value
 
 
 def _common_options(*, top_level: bool) -> list[click.Option]:
-    def option(
-        *names: str, env: str | None = None, help: str, cls: type[click.Option] = click.Option, **kwargs: Any
-    ) -> click.Option:
+    def option(*names: str, help: str, cls: type[click.Option] = click.Option, **kwargs: Any) -> click.Option:
+        env = CONNECTION_VARIABLES.get(names[0].removeprefix("--").replace("-", "_"))
         # Only the top level reads the environment, so that a flag at any level overrides it.
         text, envvar = f"{help} [env: {env}]" if env else help, env if top_level else None
         return cls(names, envvar=envvar, help=text, expose_value=False, callback=_remember, **kwargs)
 
+    context = "A saved context. This flag ignores the variables below. [env: ARTEMIS_CONTEXT]"
     server = "A node, as URL or HOST:PORT, or several separated by commas. [default: http://127.0.0.1:8080]"
     token = "File with an access token. Or set ARTEMIS_TOKEN to the token itself."
     timeout = "Timeout, including retries, such as 500ms, 30s or 5m. [default: 5s]"
     return [
-        option("--server", metavar="URL", cls=RepeatableOption, env="ARTEMIS_SERVERS", help=server),
-        option("--token-file", metavar="PATH", type=FILE, env="ARTEMIS_TOKEN_FILE", help=token),
-        option("--cacert", metavar="PATH", type=FILE, env="ARTEMIS_CACERT", help="CA of the nodes' certificates."),
-        option("--cert", metavar="PATH", type=FILE, env="ARTEMIS_CERT", help="Client certificate."),
-        option("--key", metavar="PATH", type=FILE, env="ARTEMIS_KEY", help="Client key, if it is in a separate file."),
+        option("--context", metavar="NAME", type=not_blank, help=context),
+        option("--server", metavar="URL", cls=RepeatableOption, help=server),
+        option("--token-file", metavar="PATH", type=FILE, help=token),
+        option("--cacert", metavar="PATH", type=FILE, help="CA of the nodes' certificates."),
+        option("--cert", metavar="PATH", type=FILE, help="Client certificate."),
+        option("--key", metavar="PATH", type=FILE, help="Client key, if it is in a separate file."),
         option("--timeout", metavar="TIME", type=seconds, help=timeout),
         option("--json", is_flag=True, help="Print results and errors as JSON, with the field names of the HTTP API."),
         option("--quiet", "-q", is_flag=True, help="Print only errors. The exit code gives the result."),
@@ -143,7 +164,7 @@ _TOP_LEVEL, _NESTED = _common_options(top_level=True), _common_options(top_level
 
 def warn_about_environment(context: click.Context | None) -> None:
     """Warn of carriage returns and quotes in the variables from which a command and its groups have taken options."""
-    overridden = set()
+    overridden: set[str | None] = set(CONNECTION_VARIABLES) if options().context else set()
     while context is not None:
         for option in context.command.get_params(context):
             source = context.get_parameter_source(option.name or "")

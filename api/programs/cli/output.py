@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 import click
 
 from artemis.api.common.times import iso_time
+from artemis.api.config.addresses import DEFAULT_CLUSTER_NAME
 from artemis.api.programs.cli.options import options
 from artemis.common.overrides import OVERRIDES, with_advice
 from artemis.errors import ArtemisError, InvalidInput, ReasonCode, RequestIdReused
@@ -144,6 +145,11 @@ def _cell(value: object) -> str:
 def printable(text: str) -> str:
     """Escape control characters. Ids are arbitrary text, and may contain terminal escape sequences."""
     return text if text.isprintable() else repr(text)[1:-1]
+
+
+def cluster_suffix(name: str | None) -> str:
+    """Name the cluster at the end of a line. The default name says nothing, and is left out."""
+    return "" if name in (None, DEFAULT_CLUSTER_NAME) else f" (cluster {printable(str(name))})"
 
 
 def time_of(at_ms: int | None) -> str | None:

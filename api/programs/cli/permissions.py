@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import click
 
 from artemis.api.programs.cli.api_client import connect_briefly, servers, timeout_s, token
-from artemis.api.programs.cli.options import options
+from artemis.api.programs.cli.target import target
 from artemis.errors import ArtemisError, Unavailable
 from artemis.model import canonical
 from artemis.regions.ids import plain_id
@@ -37,7 +37,7 @@ def is_denied(need: Literal["admin", "read", "read-all", "write-keys"], name: st
     ``name`` is a service for ``read``, and a key or prefix for ``write-keys``. ``read-all`` excludes tokens that may
     read only some services. Raises ``Unavailable`` if no node responds.
     """
-    if token() is None and options().cert is None:
+    if token() is None and target().cert is None:
         return False
     # Ask without the token first. A node that does not enforce access ignores an invalid token, except in ``whoami``.
     anonymous = _whoami(with_token=False)
@@ -64,7 +64,7 @@ def write_prefixes() -> list[str]:
 
     Returns ``[""]`` if no limit is known. Raises ``Unavailable`` if no node responds.
     """
-    if token() is None and options().cert is None:
+    if token() is None and target().cert is None:
         return [""]
     anonymous = _whoami(with_token=False)
     identity = None if anonymous is None or anonymous["access"] == "off" else _whoami(with_token=True)
@@ -81,6 +81,13 @@ def skip_denied_discovery(client: ArtemisClient) -> None:
     with suppress(Unavailable):  # the client needs the other members most when its own do not respond
         if len(servers()) < DISCOVERY_BELOW_NODES and is_denied("read"):
             nodes_of(client).disable_discovery()
+
+
+def cluster_name() -> str | None:
+    """The name of the command's cluster, or None if it cannot be found out now."""
+    with suppress(Unavailable):
+        return target().cluster or (_whoami(with_token=False) or {}).get("cluster")
+    return None
 
 
 def _may_read(limited_token: Row, service: str) -> bool:

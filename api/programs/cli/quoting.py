@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 from collections.abc import Iterable, Sequence
 
-import click
-from click.core import ParameterSource
-
 from artemis.api.programs.cli.api_client import is_pipe
-from artemis.api.programs.cli.options import options
+from artemis.api.programs.cli.options import CONNECTION_VARIABLES, given_flags, options
+from artemis.api.programs.cli.target import target
 
 Flag = tuple[str, object]
 """The name of an option, and its value. True stands for a switch. None and False leave the option out."""
-
-_CONNECTION_OPTIONS = ("server", "token_file", "cacert", "cert", "key")
 
 
 def command_line(command: str, arguments: Sequence[str], flags: Iterable[Flag] = ()) -> str:
@@ -49,13 +46,16 @@ def _bytes_of(character: str) -> bytes:
 
 def _connection_flags() -> list[Flag]:
     """Return the options that chose the cluster and the credentials. Those from the environment need no repeating."""
-    given: set[str] = set()
-    context: click.Context | None = click.get_current_context()
-    while context is not None:
-        given.update(n for n in _CONNECTION_OPTIONS if context.get_parameter_source(n) == ParameterSource.COMMANDLINE)
-        context = context.parent
+    # A name such as /dev/fd/63 means nothing to a later command.
+    given = {
+        name
+        for name in given_flags() & {*CONNECTION_VARIABLES}
+        if name == "server" or not is_pipe(getattr(options(), name))
+    }
     server = re.sub(r"[^/,]*@", "xxxxx@", ",".join(options().server))  # a URL may have a user and a password
     values = options()._asdict() | {"server": server}
-    # A name such as /dev/fd/63 means nothing to a later command.
-    given -= {name for name in given if name != "server" and is_pipe(getattr(options(), name))}
-    return [(name.replace("_", "-"), values[name]) for name in _CONNECTION_OPTIONS if name in given]
+    flags: list[Flag] = [(name.replace("_", "-"), values[name]) for name in CONNECTION_VARIABLES if name in given]
+    # The default context is named too, because it may be another one by the time the command is pasted.
+    if options().context or not os.environ.get("ARTEMIS_CONTEXT"):
+        flags.insert(0, ("context", target().context))
+    return flags

@@ -12,6 +12,7 @@ from artemis.api.programs.cli.commands.bridge import bridge
 from artemis.api.programs.cli.commands.checks import checks
 from artemis.api.programs.cli.commands.completion import completion
 from artemis.api.programs.cli.commands.config import config
+from artemis.api.programs.cli.commands.context import context
 from artemis.api.programs.cli.commands.debug import debug
 from artemis.api.programs.cli.commands.failover import failover
 from artemis.api.programs.cli.commands.history import history, why
@@ -80,7 +81,7 @@ SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Manage access": (token, issuer, whoami, team),
     "Regions": (region, failover),
     "Migrate": (bridge, host),
-    "Configure": (config, convert_config, xds_bootstrap, completion),
+    "Configure": (context, config, convert_config, xds_bootstrap, completion),
 }
 """All commands, grouped and ordered as in the help."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import click
@@ -26,12 +26,14 @@ def artemis_client(
     cacert: Path | None,
     cert: Path | None,
     key: Path | None,
+    headers: Mapping[str, str] | None = None,
+    reads_token_variable: bool = True,
 ) -> AsyncArtemisClient:
     """Return a client for the URLs in ``servers``, each of which may be a list with commas."""
     if key and not cert:
         raise click.UsageError("--key requires --cert")
     try:
-        token = None if token_file else environment_token(blank_is_unset=True)
+        token = None if token_file or not reads_token_variable else environment_token(blank_is_unset=True)
     except InvalidInput as exc:
         raise click.UsageError(str(exc)) from exc
     try:
@@ -39,6 +41,7 @@ def artemis_client(
             split_nodes(servers),
             region_id=region,
             policy=POLICY,
+            headers=headers,
             token=token,
             token_file=token_file,
             verify=str(cacert) if cacert else True,

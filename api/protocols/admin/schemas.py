@@ -203,6 +203,7 @@ class Report(Struct, kw_only=True):
     """What a node knows of itself and of the cluster."""
 
     node_id: str
+    cluster: Annotated[str, Meta(description="The setting `cluster_name`.")]
     cluster_id: Annotated[str | None, Meta(description="Absent until the cluster has an id.")] = None
     version: str
     ready: bool

@@ -76,6 +76,7 @@ class NodeRoutes:
         findings += [HealthFinding("not-ready", "critical", text, status.node_id) for text in child_reasons(children)]
         report = Report(
             node_id=status.node_id,
+            cluster=self._deps.cluster_name,
             cluster_id=status.cluster_id or None,
             version=VERSION,
             ready=is_ready(status, self._deps.settings.request_timeout_ms, children),

@@ -185,6 +185,7 @@ class JwtClaim(Struct, frozen=True):
 class Identity(Struct, kw_only=True):
     access: Annotated[str, Meta(description="The setting of this node: `off`, `warn` or `enforce`.")]
     address: str
+    cluster: Annotated[str, Meta(description="The setting `cluster_name`.")]
     right: Annotated[str, Meta(description="The highest permission of the caller's tokens, or of its address.")]
     tokens: list[AccessToken]
     subject: Annotated[str | UnsetType, Meta(description="The name in the caller's JWT.")] = UNSET
@@ -214,6 +215,7 @@ async def whoami(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     identity = Identity(
         access=authorizer.mode,
         address=principal.address,
+        cluster=deps.cluster_name,
         right="none" if principal.rank == NO_PERMISSION else PERMISSIONS[principal.rank],
         tokens=[_describe(deps, each.token) for each in principal.policies if each.token is not None],
     )

@@ -9,8 +9,9 @@ from dataclasses import dataclass, field
 from urllib.parse import urlsplit
 
 from artemis.api.common.checks.targets import CheckTarget
+from artemis.api.config.addresses import DEFAULT_CLUSTER_NAME
 from artemis.api.config.rules import weaknesses
-from artemis.api.config.settings import DEFAULT_CLUSTER_NAME, Config, HttpSettings
+from artemis.api.config.settings import Config, HttpSettings
 from artemis.api.config.sources import ReloadResult
 from artemis.api.config.table import flatten, format_value
 from artemis.api.http.dependencies import Dependencies

@@ -180,6 +180,7 @@ LAYERS = {
         "parts",
         "coordination",
         "discovery environment registration traffic",
+        "contexts",
         "connection",
         "runtime",
         "cache_files checks errors local_instances results",

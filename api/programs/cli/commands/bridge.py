@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from artemis.api.programs.cli.api_client import servers
-from artemis.api.programs.cli.options import FILE, CliCommand, not_blank, options, seconds, seconds_or_zero
+from artemis.api.programs.cli.options import FILE, CliCommand, not_blank, seconds, seconds_or_zero
 from artemis.api.programs.cli.output import EXIT_NO, EXIT_UNAVAILABLE, CommandError, hint, printable, show, warn
+from artemis.api.programs.cli.target import target
 from artemis.api.programs.repeatable_options import repeatable_option
 from artemis.common.text_files import env_file_warning
 from artemis.model import canonical
@@ -154,7 +155,7 @@ async def _run(given: dict[str, Any]) -> int:
     from artemis.api.programs.mirror.connections import artemis_client, listen_address
     from artemis.client.base import access_token_of
 
-    settings, common = _settings(given), options()
+    settings, common = _settings(given), target()
     try:
         probe_address = None if given["probe_listen"] is None else listen_address(given["probe_listen"])
     except click.BadParameter as exc:
@@ -163,7 +164,14 @@ async def _run(given: dict[str, Any]) -> int:
         _check_password_variable(is_logging=not (given["dry_run"] or given["check"] or given["clean"]))
     http = old_registry(given["urls"], OldCredentials(*(given[f"old_{name}"] for name in OldCredentials._fields)))
     client = artemis_client(
-        servers(), settings.region, token_file=common.token_file, cacert=common.cacert, cert=common.cert, key=common.key
+        servers(),
+        settings.region,
+        token_file=common.token_file,
+        cacert=common.cacert,
+        cert=common.cert,
+        key=common.key,
+        headers=common.headers,
+        reads_token_variable=common.reads_token_variable,
     )
     status = Status(settings)
     async with open_bridge(given["kind"], settings, client, http, status) as opened:

@@ -1,4 +1,4 @@
-"""``artemis kv``: reads, writes, watches, exports and imports keys."""
+"""``artemis kv``: reads, writes, exports and imports keys."""
 
 from __future__ import annotations
 
@@ -11,10 +11,12 @@ import click
 
 from artemis.api.common.coordination import limits
 from artemis.api.common.text import counted
-from artemis.api.programs.cli.api_client import REQUEST_ID, connect, need_leader, read, warn_of_expiry, write
+from artemis.api.programs.cli.api_client import REQUEST_ID, connect, need_leader, read, write
+from artemis.api.programs.cli.commands.kv_exec import execute
 from artemis.api.programs.cli.commands.kv_impact import plan_import
 from artemis.api.programs.cli.commands.kv_import import read_export
 from artemis.api.programs.cli.commands.kv_versions import KEY, NOT_UNDOABLE, hint_undo, history, purge, restore, undo
+from artemis.api.programs.cli.commands.kv_watch import as_json, as_text, watch
 from artemis.api.programs.cli.commands.snapshots import read_backup
 from artemis.api.programs.cli.options import CliGroup, options
 from artemis.api.programs.cli.output import (
@@ -46,7 +48,9 @@ _EXPECTED_REVISION = click.option(
 )
 
 
-@click.group(cls=CliGroup, commands=[history, purge, restore, undo], short_help="Read, write and watch keys.")
+@click.group(
+    cls=CliGroup, commands=[execute, history, purge, restore, undo, watch], short_help="Read, write and watch keys."
+)
 def kv() -> None:
     """Manage keys: small values, such as settings, that are read and written linearizably.
 
@@ -66,7 +70,7 @@ def get(name: str, revision: int | None) -> None:
     """
     entry = _existing_entry(name, revision)
     if options().json or options().quiet or sys.stdout.isatty():
-        show(_as_json(entry), map(printable, _as_text(entry.value).removesuffix("\n").split("\n")))
+        show(as_json(entry), map(printable, as_text(entry.value).removesuffix("\n").split("\n")))
     else:
         sys.stdout.buffer.write(entry.value)
         sys.stdout.buffer.flush()
@@ -186,56 +190,30 @@ def _preview_deletion(request: dict[str, Any], expected_revision: int | None) ->
 
 @kv.command("list")
 @click.argument("prefix", default="")
-def list_keys(prefix: str) -> None:
-    """List the keys that begin with PREFIX and that your token may read, without their values.
+@click.option("--values", is_flag=True, help="Add the values, as text with control characters escaped.")
+def list_keys(prefix: str, values: bool) -> None:
+    """List the keys that begin with PREFIX and that your token may read.
 
     Example: artemis kv list config/
     """
-    result = _readable_keys(prefix)
+    result = _readable_keys(prefix, values)
     result.pop("more", None)
     rows = [(each["key"], each["size"], each["revision"], each["session"]) for each in result["entries"]]
-    show(result, table(("KEY", "BYTES", "REVISION", "SESSION"), *rows))
+    lines = list(table(("KEY", "BYTES", "REVISION", "SESSION"), *rows))
+    if values:  # not a cell of the table, where one long value would pad every line
+        texts = ["VALUE", *(printable(as_text(base64.b64decode(each["value"]))) for each in result["entries"])]
+        width = max(map(len, lines))
+        lines = [f"{line:{width}}  {text}" for line, text in zip(lines, texts, strict=True)]
+    show(result, lines)
     if "limited_to" in result:
         hint(printable("Only the prefixes of your token are listed: " + ", ".join(result["limited_to"])))
 
 
-def _readable_keys(prefix: str) -> dict[str, Any]:
-    result = read("keys", prefix=prefix, values="false", partial="true")
+def _readable_keys(prefix: str, values: bool) -> dict[str, Any]:
+    result = read("keys", prefix=prefix, values="true" if values else "false", partial="true")
     if "limited_to" in result:
         result["limited_to"] = list(dict.fromkeys(result["limited_to"]))  # every page repeats the prefixes
     return result
-
-
-@kv.command()
-@click.argument("prefix", default="")
-@click.option("--since", metavar="REVISION", type=click.IntRange(0), help="Start after this revision.")
-def watch(prefix: str, since: int | None) -> None:
-    """Print the keys that begin with PREFIX, and then every change until Ctrl-C.
-
-    Example: artemis kv watch config/orders/
-    """
-    from artemis.client import KeyChanges, KeyState, WatchInterrupted
-
-    has_connected = is_interrupted = False
-    with connect() as client:
-        warn_of_expiry(client)
-        skip_denied_discovery(client)
-        for event in client.keys.watch(prefix, since=since):
-            match event:
-                case KeyState():
-                    if has_connected or since is not None:
-                        hint("Some changes were missed. These are the current keys:")
-                    for entry in event.entries:
-                        _show_change("present", entry.key, entry.revision, entry)
-                case KeyChanges():
-                    for change in event.changes:
-                        _show_change("put" if change.entry else "delete", change.key, change.revision, change.entry)
-                case WatchInterrupted(error=error):
-                    if not has_connected:
-                        raise error
-                    if not is_interrupted:
-                        hint(f"No node responds. The watch will resume from revision {event.revision}.")
-            has_connected, is_interrupted = True, isinstance(event, WatchInterrupted)
 
 
 @kv.command()
@@ -352,18 +330,3 @@ def _existing_entry(key: str, revision: int | None) -> KeyEntry:
         message = f"there is no key {key!r}" if revision is None else f"there was no key {key!r} at revision {revision}"
         raise CommandError(message, code="not-found")
     return entry
-
-
-def _show_change(kind: str, key: str, revision: int, entry: KeyEntry | None) -> None:
-    found = {"type": kind, "key": key, "revision": revision, "entry": None if entry is None else _as_json(entry)}
-    value = "" if entry is None else f" {_as_text(entry.value)}"
-    show(found, [printable(f"{revision:>8} {kind:8} {key}{value}")])
-
-
-def _as_json(entry: KeyEntry) -> dict[str, object]:
-    fields = {name: getattr(entry, name) for name in entry.__struct_fields__}
-    return {**fields, "value": base64.b64encode(entry.value).decode(), "size": len(entry.value)}
-
-
-def _as_text(value: bytes) -> str:
-    return value.decode(errors="backslashreplace")

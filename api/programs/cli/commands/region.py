@@ -15,7 +15,7 @@ from artemis.api.common.times import duration
 from artemis.api.programs.cli.api_client import REQUEST_ID, read, servers, write
 from artemis.api.programs.cli.commands.status import fetch_reports
 from artemis.api.programs.cli.invitation import VERSION, Invitation, certificates_in, read_invitation
-from artemis.api.programs.cli.options import CliGroup, force_fields, granted_prefix, options
+from artemis.api.programs.cli.options import CliGroup, force_fields, granted_prefix
 from artemis.api.programs.cli.output import (
     EXIT_USAGE,
     CommandError,
@@ -28,6 +28,7 @@ from artemis.api.programs.cli.output import (
 )
 from artemis.api.programs.cli.secret_output import OUTPUT, secret_output
 from artemis.api.programs.cli.streams import STANDARD
+from artemis.api.programs.cli.target import target
 from artemis.api.programs.repeatable_options import repeatable_option
 
 ADDED_NAMES_SHOWN = 20
@@ -265,7 +266,7 @@ def _patterns(export: Mapping[str, Any]) -> list[str]:
 
 
 def _own_ca() -> str | None:
-    path: Path | None = options().cacert
+    path: Path | None = target().cacert
     try:
         return None if path is None else certificates_in(path) or None
     except OSError as exc:

@@ -1,7 +1,7 @@
 """``artemis run``: keeps a program registered while it runs.
 
 The program behaves as if it had been started directly: it keeps the terminal, receives signals, and its exit code is
-passed on. A registry outage neither stops nor delays it, unless it runs as the primary.
+passed on. A registry outage neither stops nor delays it, unless it runs as the primary or needs keys.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from artemis.api.programs.cli.commands.completion import service_names
 from artemis.api.programs.cli.commands.register import instance_fields, instance_options
 from artemis.api.programs.cli.extras import require_unix
 from artemis.api.programs.cli.options import CliCommand, seconds, seconds_or_zero, single_option
-from artemis.api.programs.cli.output import EXIT_USAGE, CommandError
+from artemis.api.programs.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, CommandError
 from artemis.api.programs.cli.removals import registration_notice
 from artemis.api.programs.cli.wrapper import flags
 from artemis.model import Instance
@@ -70,6 +70,7 @@ from artemis.model import Instance
     is_flag=True,
     help="Do not report a failure of COMMAND as a crash, which fires an alert if no other instance serves. For jobs.",
 )
+@flags.KEYS
 @flags.SAME_JOB
 def run(
     service: str,
@@ -96,6 +97,8 @@ def run(
     instance then competes again. No port is required, so this can also run a scheduler on exactly one of several
     machines.
 
+    --keys-env and --keys-dir work as in artemis kv exec.
+
     Example: artemis run orders --port 8080 -- gunicorn orders:app
     """
     require_unix("run", "use artemis register, or register from the program with the Python client")
@@ -106,8 +109,10 @@ def run(
     from artemis.api.programs.cli.wrapper.readiness import Readiness, program_port
     from artemis.api.programs.cli.wrapper.registered import RegisteredProcess
     from artemis.api.programs.cli.wrapper.relay import SignalRelay
+    from artemis.api.programs.cli.wrapper.settings import ProgramSettings
     from artemis.client import Check
 
+    keys = flags.key_options(given)
     if leftovers is not None and not primary:
         raise CommandError("--leftovers requires --primary: without a lock, they are left running", EXIT_USAGE)
     if start_timeout is not None and not primary:
@@ -142,19 +147,36 @@ def run(
     with SignalRelay(is_same_job=same_job) as signals:
         with connect() as client:  # first, so that a bad option does not leave the program running unsupervised
             warn_of_expiry(client)
+            settings = ProgramSettings(client, keys)
+            try:
+                settings.load()  # before signals are queued, so that they end the wait for the cluster
+            except CommandError as exc:
+                if reports_crash and exc.exit_code != EXIT_UNAVAILABLE:
+                    crashes.report_unregistered(client, described, str(exc.exit_code))
+                raise
             signals.start()
             programs.show_client_log()
             try:
                 if primary:
                     timeout_s = start_timeout or math.inf
                     code = Candidate(
-                        command, signals, client, described, port, ttl_ms, checks, leftovers, reports_crash, timeout_s
+                        command,
+                        signals,
+                        client,
+                        described,
+                        port,
+                        ttl_ms,
+                        settings,
+                        checks,
+                        leftovers,
+                        reports_crash,
+                        timeout_s,
                     ).run()
                 else:
                     readiness = Readiness(described, command, port)  # before the program can open its port
-                    child = programs.start(command, signals)
+                    child = programs.start(command, signals, settings.environment())
                     process = RegisteredProcess(
-                        child, signals, client, described, ttl_ms, drain, announce, checks, reports_crash
+                        child, signals, client, described, ttl_ms, drain, announce, settings, checks, reports_crash
                     )
                     code = process.wait(readiness)
             except CommandError as exc:

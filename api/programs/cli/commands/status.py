@@ -17,6 +17,7 @@ from artemis.api.programs.cli.output import (
     EXIT_NO,
     EXIT_UNAVAILABLE,
     CommandError,
+    cluster_suffix,
     printable,
     show,
     table,
@@ -80,7 +81,7 @@ def status() -> int:
     more, failed = fetch_reports(filter(None, others))
     foreign |= _take_foreign(more, cluster_id)
     found, exit_code = judge(members, reports | more, errors | failed, foreign)
-    show({**found, "cluster_id": cluster_id}, _lines(found, newest))
+    show({**found, "cluster": newest.get("cluster"), "cluster_id": cluster_id}, _lines(found, newest))
     return exit_code
 
 
@@ -271,7 +272,7 @@ def _member_fields(member: Report, reports: Mapping[str, Report], unreachable: C
     report = reports.get(member["node_id"])
     if report is None:
         return {"ready": member["node_id"] in unreachable, "reachable": False}
-    left_out = ("members", "removed", "leader_id", "healthy_peers", "findings", FETCHED_FROM)
+    left_out = ("cluster", "members", "removed", "leader_id", "healthy_peers", "findings", FETCHED_FROM)
     return {name: value for name, value in report.items() if name not in left_out} | {"reachable": True}
 
 
@@ -280,7 +281,8 @@ def _lines(found: Report, newest: Report) -> Iterator[str]:
     ready = sum(member["ready"] for member in members)
     leads = "there is no leader, so writes fail" if leader_id is None else f"{leader_id} leads"
     size = f"{counted(newest['services'], 'service')}, {counted(newest['instances'], 'instance')}"
-    yield f"{found['health']}: {ready} of {len(members)} members are ready, {leads}; {size}"
+    cluster = cluster_suffix(newest.get("cluster"))
+    yield f"{found['health']}: {ready} of {len(members)} members are ready, {leads}; {size}{cluster}"
     yield ""
     rows = [
         (

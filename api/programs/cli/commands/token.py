@@ -20,6 +20,7 @@ from artemis.api.programs.cli.options import (
 from artemis.api.programs.cli.output import (
     EXIT_USAGE,
     CommandError,
+    cluster_suffix,
     hint,
     printable,
     show,
@@ -300,6 +301,7 @@ def whoami() -> None:
         caller = f"no token; the address {result['address']} has the permission {result['right']}"
     if "ends_at" in result:
         caller += f", until {time_of(result['ends_at'])}"
+    caller += cluster_suffix(result.get("cluster"))
     claims = [(each["name"], each["value"]) for each in result.get("claims", ())]
     claim_lines = table(("CLAIM", "VALUE"), *claims) if claims else ()
     show(result, [caller, *(_token_table(tokens) if tokens else claim_lines)])

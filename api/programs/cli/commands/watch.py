@@ -32,14 +32,15 @@ RERUN_S_MIN, RERUN_S_MAX = 1.0, 60.0
 
 JsonObject = Mapping[str, Any]
 _CHANGE_LABELS = {"new": "registered", "change": "changed", "delete": "removed"}
+EXEC = single_option(
+    "--exec", "command", metavar="COMMAND", help="Shell command to run for each batch, with the changes on stdin."
+)
 
 
 @click.command(cls=CliCommand, short_help="Print changes as they happen.")
 @click.argument("services", nargs=-1, shell_complete=service_names)
 @click.option("--since", metavar="REVISION", type=click.IntRange(0), help="Start after this revision.")
-@single_option(
-    "--exec", "command", metavar="COMMAND", help="Shell command to run for each batch, with the changes on stdin."
-)
+@EXEC
 @single_option(
     "--rule",
     metavar="RULE",
@@ -62,6 +63,29 @@ def watch(services: tuple[str, ...], since: int | None, command: str | None, rul
         _Watcher(client, services or None, rule, command).run(since)
 
 
+class WatchCommand:
+    """The command of ``--exec``, and the delays between its runs while it fails."""
+
+    def __init__(self, command: str) -> None:
+        self._command = command
+        self._backoff = ExponentialBackoff(RERUN_S_MIN, RERUN_S_MAX)
+
+    def run(self, objects: Sequence[JsonObject]) -> bool:
+        """Run the command with one line of JSON for each object on its stdin. Returns whether it has succeeded."""
+        text = "".join(f"{json.dumps(each, ensure_ascii=False)}\n" for each in objects)
+        if code := subprocess.run(self._command, shell=True, input=text.encode(), check=False).returncode:
+            hint(f"{self._command}: exited with code {code}")
+            return False
+        self._backoff.reset()
+        return True
+
+    def announce_rerun(self) -> float:
+        """Say when the failed command is run again, and return that delay in seconds."""
+        delay_s = self._backoff.next_delay_s()
+        hint(f"It will be run again with the current state within {delay_s:g} s.")
+        return delay_s
+
+
 class _Watcher:
     """Passes on the events of a watch, and begins again from the current state after the command has failed."""
 
@@ -69,15 +93,12 @@ class _Watcher:
         self._client = client
         self._services = services
         self._rule = rule
-        self._command = command
-        self._backoff = ExponentialBackoff(RERUN_S_MIN, RERUN_S_MAX)
+        self._command = None if command is None else WatchCommand(command)
         self._has_connected = False
 
     def run(self, since: int | None) -> None:
-        while (revision := self._follow(since)) is not None:
-            delay_s = self._backoff.next_delay_s()
-            hint(f"It will be run again with the current state within {delay_s:g} s.")
-            self._wait_for_change(revision, delay_s)
+        while (revision := self._follow(since)) is not None and self._command is not None:
+            self._wait_for_change(revision, self._command.announce_rerun())
             since = None
 
     def _follow(self, since: int | None) -> int | None:
@@ -120,16 +141,11 @@ class _Watcher:
 
     def _emit(self, objects: list[JsonObject], lines: list[str]) -> bool:
         """Run the command, or print. Returns whether that has succeeded."""
-        encoded = [json.dumps(each, ensure_ascii=False) for each in objects]
         if self._command is not None:
-            text = "".join(f"{line}\n" for line in encoded)
-            if code := subprocess.run(self._command, shell=True, input=text.encode(), check=False).returncode:
-                hint(f"{self._command}: exited with code {code}")
-                return False
-            self._backoff.reset()
-        elif not options().quiet:
+            return self._command.run(objects)
+        if not options().quiet:
             if options().json:
-                lines = encoded
+                lines = [json.dumps(each, ensure_ascii=False) for each in objects]
             for line in lines:
                 click.echo(line)
         return True

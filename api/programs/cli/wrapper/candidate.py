@@ -16,6 +16,7 @@ from artemis.api.programs.cli.output import CommandError, hint, printable, warn
 from artemis.api.programs.cli.wrapper import crashes, flags, guard, leftovers, programs
 from artemis.api.programs.cli.wrapper.readiness import ProgramPort, Readiness
 from artemis.api.programs.cli.wrapper.relay import ENDING, SignalRelay
+from artemis.api.programs.cli.wrapper.settings import ProgramSettings
 from artemis.client import ArtemisClient, Campaign, Check, Instance, Registration
 from artemis.client.coordination.campaigns import detach_instance
 from artemis.client.registration.registrations import note_crash
@@ -39,6 +40,7 @@ class Candidate:
     _instance: Instance
     _port: ProgramPort
     _ttl_ms: int
+    _settings: ProgramSettings
     _checks: Sequence[Check] = ()
     _leftovers: flags.LeftoverPolicy | None = None
     _reports_crash: bool = True
@@ -83,12 +85,15 @@ class Candidate:
         """Run the program for one term. Return its exit code, or None if the instance was deposed or resigns."""
         lock = campaign.lock
         hint(f"artemis: elected with the token {lock.token}")
+        self._settings.reload_variables()  # a standby may have waited for months
         readiness = Readiness(self._instance, self._command, self._port)
         # By default, the program's daemons may finish before they are stopped, as long as they hold an inherited
         # descriptor (the marker) and so may still write. Daemons that close it, like ``gpg-agent``, are not awaited.
         with_marker = self._leftovers is None
         ttl_s = self._ttl_ms / 1000
-        with guard.GuardedProgram(self._command, lock, ttl_s, self._signals, with_marker=with_marker) as program:
+        with guard.GuardedProgram(
+            self._command, lock, ttl_s, self._signals, with_marker=with_marker, environment=self._settings.environment()
+        ) as program:
             if not self._supervise(program, readiness):
                 reason: str | None = f"the program was not ready within {self._start_timeout_s:g} s"
             elif program.has_leftovers:
@@ -117,6 +122,8 @@ class Candidate:
             program.poll()
             if signal.SIGTERM in program.received or not self._is_serving(program):
                 continue
+            if is_listed and (number := self._settings.take_signal()) is not None:
+                program.send_signal(number)
             if not is_listed and readiness.is_ready():
                 self._register(self._instance.status)
                 is_listed = True

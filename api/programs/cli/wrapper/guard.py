@@ -11,7 +11,7 @@ import math
 import os
 import signal
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from typing import Self
 
@@ -38,10 +38,18 @@ class GuardedProgram:
     """A program whose processes all end before the deadline of a lock. Leaving its ``with`` statement stops them."""
 
     def __init__(
-        self, command: Sequence[str], lock: LockHandle, ttl_s: float, signals: SignalRelay, *, with_marker: bool = False
+        self,
+        command: Sequence[str],
+        lock: LockHandle,
+        ttl_s: float,
+        signals: SignalRelay,
+        *,
+        with_marker: bool = False,
+        environment: Mapping[str, str] = os.environ,
     ) -> None:
         """With ``with_marker``, the program inherits the write end of a pipe, which ``is_marker_closed`` observes."""
         self._with_marker = with_marker
+        self._environment = environment
         self._marker: int | None = None
         self.lock_name = lock.name
         self._command = command
@@ -125,6 +133,12 @@ class GuardedProgram:
             self._forward_signal()
             self._read_reports(0)
 
+    def send_signal(self, number: int) -> None:
+        """Send the program a signal of our own. One that asks it to stop counts as received."""
+        if number in ENDING:
+            self.received[number] = False
+        self._channel.send("signal", number)
+
     def repeat_terminal_signals(self) -> None:
         """Make sure that the wrapper has its copy of a Ctrl-C or a hangup that only the program's group has got."""
         self._group.catch_up()
@@ -190,7 +204,7 @@ class GuardedProgram:
         variables = {"ARTEMIS_LOCK_NAME": self._lock.name, "ARTEMIS_LOCK_TOKEN": str(self._lock.token)}
         launch = {
             "command": list(self._command),
-            "environment": {**os.environ, **variables},
+            "environment": {**self._environment, **variables},
             "ignored": self._signals.inherited,
             "blocked": sorted(signal.pthread_sigmask(signal.SIG_BLOCK, ())),
             "marker": marker,

@@ -7,7 +7,7 @@ import logging
 import os
 import signal
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from artemis.api.programs.cli.options import options
 from artemis.api.programs.cli.output import CommandError
@@ -20,7 +20,7 @@ EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 126, 127
 """The exit codes that shells use."""
 
 
-def start(command: Sequence[str], signals: SignalRelay) -> subprocess.Popen[bytes]:
+def start(command: Sequence[str], signals: SignalRelay, environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
     """Start a program that needs no lock. Raises ``CommandError`` with the exit code that a shell would give."""
 
     def ignore_signals() -> None:
@@ -28,7 +28,7 @@ def start(command: Sequence[str], signals: SignalRelay) -> subprocess.Popen[byte
             signal.signal(number, signal.SIG_IGN)
 
     try:
-        child = execute(command, ignore_signals)
+        child = execute(command, ignore_signals, env=environment)
     except OSError as exc:
         raise start_error(command, exc.errno or errno.EINVAL) from exc
     signals.children.add(child)

@@ -15,7 +15,8 @@ import click
 from artemis.api.programs.cli.output import hint
 from artemis.api.programs.cli.wrapper import crashes, programs
 from artemis.api.programs.cli.wrapper.readiness import Readiness
-from artemis.api.programs.cli.wrapper.relay import Received, SignalRelay
+from artemis.api.programs.cli.wrapper.relay import ENDING, Received, SignalRelay
+from artemis.api.programs.cli.wrapper.settings import ProgramSettings
 from artemis.client import ArtemisClient, Check, Instance, Registration
 from artemis.client.registration.registrations import note_crash
 from artemis.errors import ArtemisError
@@ -36,6 +37,7 @@ class RegisteredProcess:
     _drain_s: float
     _announce: Callable[[], None]
     """Reads and prints what the registration is going to replace. It may take seconds if the registry hangs."""
+    _settings: ProgramSettings
     _checks: Sequence[Check] = ()
     _reports_crash: bool = True
     _received: set[int] = field(default_factory=set)
@@ -65,6 +67,12 @@ class RegisteredProcess:
             if (received := self._next_signal()) is not None and not self._signals.ignores(received):
                 self._received.add(received.number)
                 self._forward(received, readiness)
+            # A program that does not listen yet may have no handler for the signal, and would die from it.
+            is_serving = self._registration is not None and self._terminate_at is None
+            if is_serving and (number := self._settings.take_signal()) is not None:
+                if number in ENDING:
+                    self._received.add(number)
+                self._forward(Received(number, is_for_group=False), readiness)
             if self._terminate_at is not None and time.monotonic() >= self._terminate_at:
                 self._child.terminate()
                 self._terminate_at = float("inf")

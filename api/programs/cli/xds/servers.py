@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 from artemis.api.config.addresses import Address, Url
 from artemis.api.programs.cli.api_client import http, read
-from artemis.api.programs.cli.options import options
 from artemis.api.programs.cli.output import EXIT_USAGE, CommandError, hint, warn
+from artemis.api.programs.cli.target import target
 
 Settings = dict[str, str]
 Entry = dict[str, Any]
@@ -133,7 +133,7 @@ def _explain_server_verification(caller: Caller, address: str | None) -> None:
         hint("The certificate of each member must name the host of --address; see artemis tls issue.")
     if caller.language == "java":
         hint("Java ignores the CA in this file. Add it to the JVM's truststore with keytool -importcert.")
-    elif caller.ca_file is None and options().cacert is not None:
+    elif caller.ca_file is None and target().cacert is not None:
         warn("without --ca-file, the caller trusts only the CAs of its system")
     if caller.language is None:
         hint("This file is for Python and Go. For Java or Node, pass --language.")
