@@ -176,7 +176,7 @@ AFFECTED_LOCKS: Final = 13
 """A change of an instance queues the locks that it can affect for review, not all locks of its service. Snapshots and
 digests contain that queue (``coordination.locks``)."""
 
-# Format 14, written by version 0.11.0.
+# Format 14, written by version 0.11.0, adds ``HoldLock``.
 
 GUARDED_KEYS: Final = 14
 """A transaction may refuse to delete a prefix beyond undo (``WriteUndoableKeys``)."""

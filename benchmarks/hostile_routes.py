@@ -228,6 +228,7 @@ EXAMPLES: dict[str, Example] = {
     "POST /api/instances/unregister": Example({"service_id": "$", "instance_id": "manual-#"}),
     "POST /api/lost-services/dismiss": Example({"service_ids": ["$"]}),
     "POST /api/locks/acquire": Example({"name": "$", "session": SESSION, "value": "dg=="}),
+    "POST /api/locks/hold": Example({"name": "$", "session": SESSION, "hold_ms": 1000}),
     "POST /api/locks/detach": Example({"name": "$", "session": SESSION}),
     "POST /api/locks/release": Example({"name": "$", "session": SESSION}),
     "POST /api/locks/revoke": Example({"name": "$"}),

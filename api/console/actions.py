@@ -41,6 +41,7 @@ ACTIONS: Mapping[str, str] = {
     "disable-primary": "The cluster no longer chooses a primary.",
     "lead": "Leadership transferred.",
     "revoke": "Revoked. The lock passes on when the holder releases it or its deadline has passed.",
+    "end-hold": "Revoked. The holder no longer has the lock.",
     "release-lock": "The session was destroyed. Its holder may still be working.",
     "move-primary": "The move was requested.",
     "edit-key": "Saved.",

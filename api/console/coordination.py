@@ -44,6 +44,8 @@ async def _submit_revoke(api: ApiClient, form: Form) -> str:
     name, force = form.get("name", ""), "force" in form
     result = await api.write("locks/revoke", {"name": name, "token": number_field(form, "token"), "force": force})
     done = "forced" if force else "revoke"
+    if result.content.get("ended"):
+        done = "end-hold"
     return build_url("locks", name=name, seen=result.revision, done=done if result.content["revoked"] else "unchanged")
 
 

@@ -85,6 +85,19 @@ class Detach(Command, frozen=True, tag=100):
     attempt: int = 0
 
 
+class HoldLock(Command, frozen=True, tag=101):
+    """End a session for its client, but keep one of its locks taken for ``hold_ms``, without renewals.
+
+    The holder has finished its work, so a revocation frees the lock at once. Ignored unless the session holds the lock.
+    A repetition does not extend the hold.
+    """
+
+    since_format = 14
+    lock: str
+    session_id: str
+    hold_ms: int
+
+
 class Revoke(Command, frozen=True, tag=95):
     """Make a holder lose the lock at its session's current deadline, even if the session is renewed.
 

@@ -2,7 +2,8 @@
 
 A *claim* is a session's request for a lock, waiting or granted. A *tenure* is a granted claim. A tenure ends when its
 holder releases it, when its session ends, or when it was revoked and the deadline that the session had at that moment
-has passed. Only ``force`` ends a tenure sooner than its holder expects.
+has passed. Only ``force`` ends a tenure sooner than its holder expects. A holder that has finished may put its
+lock *on hold*: the tenure then lasts for a fixed time, without renewals.
 
 Successors are chosen at the end of the same entry, after sessions have expired. So a waiter whose session ends in that
 entry is not granted the lock, and one whose renewal is in that entry keeps its position.
@@ -27,7 +28,7 @@ from artemis.changes import ChangeHistory, InstanceChange
 from artemis.common.ring import Compacted
 from artemis.common.sorted_names import SortedNames
 from artemis.coordination import holds
-from artemis.coordination.commands import Acquire, Detach, HoldsLock, Release, Revoke
+from artemis.coordination.commands import Acquire, Detach, HoldLock, HoldsLock, Release, Revoke
 from artemis.coordination.model import (
     SESSION_CLAIMS_MAX,
     WAITERS_MAX,
@@ -73,7 +74,7 @@ class Locks(Part):
 
     name = "locks"
     since_format = 7
-    commands = (Acquire, Release, Detach, Revoke)
+    commands = (Acquire, Release, Detach, HoldLock, Revoke)
     conditions = (HoldsLock,)
 
     def __init__(self, state: State) -> None:
@@ -146,7 +147,7 @@ class Locks(Part):
 
     # Commands
 
-    def execute(self, command: Acquire | Release | Detach | Revoke, state: State) -> Outcome:
+    def execute(self, command: Acquire | Release | Detach | HoldLock | Revoke, state: State) -> Outcome:
         match command:
             case Acquire():
                 if reason := self.refusal(command):
@@ -159,6 +160,9 @@ class Locks(Part):
             case Detach():
                 detached = self._detach(command, state)
                 return Coordinated(state.revision, detached)
+            case HoldLock():
+                is_on_hold = self._hold(command, state)
+                return Coordinated(state.revision, is_on_hold)
             case Revoke():
                 tokens = self._revoke_holders(command, state)
                 return Coordinated(state.revision, bool(tokens), tokens)
@@ -229,7 +233,10 @@ class Locks(Part):
         claim = self.find(command.lock, command.session_id)
         if claim is None or 0 < command.attempt < claim.attempt:
             return False
-        self._end(claim, "released", state)
+        if claim.is_on_hold:  # its session has no other purpose
+            self._sessions.close(claim.session_id, state)
+        else:
+            self._end(claim, "released", state)
         return True
 
     def _detach(self, command: Detach, state: State) -> bool:
@@ -244,13 +251,41 @@ class Locks(Part):
             self._sessions.record("detached", claim.session_id, claim, state)
         return True
 
+    def _hold(self, command: HoldLock, state: State) -> bool:
+        """Returns whether the lock is on hold for the session afterwards."""
+        claim = self.find(command.lock, command.session_id)
+        if claim is None or claim.state != "held":
+            return False
+        if claim.is_on_hold:
+            return True
+
+        # Nothing else of the session may last as long as the hold.
+        for part in state.session_parts:
+            if part is not self:
+                part.on_session_end(claim.session_id, state, expired=False)
+        for other in self.claims_of(claim.session_id):
+            if other.lock != claim.lock:
+                state.work += 1
+                self._end(other, "released", state)
+
+        ends_ms = deadline_after(state.clock_ms, command.hold_ms)
+        self._sessions.retire(claim.session_id, ends_ms)
+        self._unindex_instance(claim)
+        claim = replace(claim, instance=None, standby=False, ends_ms=ends_ms)
+        self._store(claim)
+        self._sessions.record("on-hold", claim.session_id, claim, state)
+        return True
+
     def _revoke_holders(self, command: Revoke, state: State) -> tuple[int, ...]:
         lock = self.by_name.get(command.lock)
         if not lock:
             return ()
         holders = [claim for claim in lock.holders.values() if command.token in (0, claim.token)]
         for claim in holders:
-            if command.force:
+            if claim.is_on_hold:  # nobody works under it, so there is nothing to wait for
+                self.revoke(claim, "operator", state)
+                self._sessions.close(claim.session_id, state)
+            elif command.force:
                 self._end(claim, "forced", state)
             else:
                 self.revoke(claim, "operator", state)
@@ -274,7 +309,7 @@ class Locks(Part):
     def on_session_end(self, session_id: str, state: State, *, expired: bool) -> None:
         for claim in self.claims_of(session_id):
             state.work += 1
-            self._end(claim, "expired" if expired else "released", state)
+            self._end(claim, "expired" if expired and not claim.is_on_hold else "released", state)
 
     # The end of an entry
 

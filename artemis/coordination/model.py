@@ -32,7 +32,7 @@ the claim comes from a backup."""
 ClaimState = Literal["waiting", "held", "revoked"]
 
 EventType = Literal[
-    "opened", "closed", "queued", "left", "granted", "detached", "revoked", "released", "expired", "forced"
+    "opened", "closed", "queued", "left", "granted", "detached", "on-hold", "revoked", "released", "expired", "forced"
 ]
 """``opened`` and ``closed`` concern a session, ``queued`` and ``left`` a waiter. The last three end a tenure."""
 
@@ -108,15 +108,15 @@ class Session(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=T
     """Revision of the last event of the session or of one of its claims."""
     finished_attempt: int = 0
     """The highest ``LockClaim.attempt`` that was released or has ended. New claims up to this number are refused."""
-    restored: bool = False
-    """Whether the session comes from a backup. If so, it cannot be renewed or used, but keeps its locks and keys until
-    its deadline."""
+    retired: bool = False
+    """Whether the session comes from a backup, or has put its lock on hold. If so, it cannot be renewed or used, but
+    keeps its locks and keys until its deadline."""
     terms: SessionTerms | None = None
     deadline_ms: int = 0
 
     @property
     def has_deadline(self) -> bool:
-        return self.ttl_ms > 0 or self.restored
+        return self.ttl_ms > 0 or self.retired
 
     @property
     def is_unbounded(self) -> bool:
@@ -151,7 +151,12 @@ class LockClaim(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
     """The fencing token: the revision of the grant. 0 while it waits."""
     revoked: RevocationReason | None = None
     ends_ms: int = 0
-    """When a revoked tenure ends: the deadline that the session had at the revocation."""
+    """When a tenure ends that is on hold or revoked. For the latter, the session's deadline at the revocation."""
+
+    @property
+    def is_on_hold(self) -> bool:
+        """Whether the holder has finished, and the cluster keeps the lock taken until ``ends_ms`` (``HoldLock``)."""
+        return self.ends_ms > 0 and self.revoked is None
 
     @property
     def state(self) -> ClaimState:

@@ -43,7 +43,7 @@ class Sessions(Part):
     def __init__(self, state: State) -> None:
         self.quota = CoordinationQuota()
         self.by_id: dict[str, Session] = {}
-        """Includes restored sessions. Read only."""
+        """Includes retired sessions. Read only."""
         self.ids = SortedNames()
         self.events: Ring[CoordinationEvent] = state.new_ring(0)
         self.longest_ttl_ms = 0
@@ -61,7 +61,7 @@ class Sessions(Part):
     def find(self, session_id: str) -> Session | None:
         """The session with this id, if its client may still use it."""
         session = self.by_id.get(session_id)
-        return None if session is None or session.restored else session
+        return None if session is None or session.retired else session
 
     # For the parts whose objects belong to sessions
 
@@ -83,6 +83,18 @@ class Sessions(Part):
         if attempt > session.finished_attempt:
             self._replace(replace(session, finished_attempt=attempt))
 
+    def retire(self, session_id: str, deadline_ms: int) -> None:
+        """Take a session with a TTL away from its client, and let it expire at ``deadline_ms``."""
+        session = replace(self.by_id[session_id], retired=True, deadline_ms=deadline_ms)
+        self._replace(session)
+        # Queue it again, because the new deadline may be the earlier one.
+        self._wheel.drop(session.lease_id)
+        self._wheel.add(session)
+
+    def close(self, session_id: str, state: State) -> None:
+        """End an existing session now."""
+        self._end(session_id, state, expired=False)
+
     # Applying the log
 
     def execute(self, command: SetCoordinationQuota | OpenSession | CloseSession, state: State) -> Outcome:
@@ -97,12 +109,12 @@ class Sessions(Part):
             case CloseSession():
                 existed = command.session_id in self.by_id
                 if existed:
-                    self._end(command.session_id, state, expired=False)
+                    self.close(command.session_id, state)
                 return Coordinated(state.revision, existed)
 
     def renew_lease(self, lease_id: int, state: State) -> bool:
         session = self._wheel.by_id.get(lease_id)
-        return session is not None and not session.restored and self._wheel.renew(lease_id, state.clock_ms)
+        return session is not None and not session.retired and self._wheel.renew(lease_id, state.clock_ms)
 
     def depend_on_node_checks(self, name: str) -> bool:
         """Whether a session depends on a check of a Consul node (canonical name)."""
@@ -132,7 +144,7 @@ class Sessions(Part):
             state.work += 1 + REVIEW_WORK * len(session.terms.ties if session.terms else ())
             # A session restored from a backup ends only at its deadline: its checks may still have been passing in the
             # original cluster.
-            if (to_review.pop(session_id) or is_broken(session, state)) and not session.restored:
+            if (to_review.pop(session_id) or is_broken(session, state)) and not session.retired:
                 self._end(session_id, state, expired=True)
             if state.work >= work_max:
                 return
@@ -241,7 +253,7 @@ class Sessions(Part):
         self.unbounded_ids.clear()
         for session in sessions:
             deadline_ms = deadline_after(state.clock_ms, session.ttl_ms or RESTORED_TTL_MS)
-            self._add(replace(session, restored=True, deadline_ms=deadline_ms))
+            self._add(replace(session, retired=True, deadline_ms=deadline_ms))
         self.revision = state.revision
         self.events = state.new_ring(state.revision)
 

@@ -49,6 +49,10 @@ class ClaimResponse(Struct):
     claim: ClaimStatus | None = None
 
 
+class OnHoldResponse(Struct):
+    on_hold: bool
+
+
 class Acknowledgement(Struct):
     revision: int
 

@@ -182,6 +182,17 @@ class SessionKeeper:
         """End an instance's role as primary, but keep its lock. Unregistering the instance then does not revoke it."""
         await self._post(f"detachment of {lock!r}", "/locks/detach", {"name": lock, "session": self.id}, object)
 
+    async def hold(self, lock: str, hold_ms: int, *, dry_run: bool = False) -> bool:
+        """End the session here, and let the cluster keep its lock for ``hold_ms``. Return False if it was lost.
+
+        The session is not closed even after an error: the hold may have been set, and otherwise the session expires.
+        """
+        if not dry_run:
+            self._begin_close()
+            self._closed.set()
+        body = {"name": lock, "session": self.id, "hold_ms": hold_ms, "dry_run": dry_run}
+        return (await self._post(f"hold of {lock!r}", "/locks/hold", body, calls.OnHoldResponse)).on_hold
+
     async def _post(
         self, what: str, path: str, body: Mapping[str, object], response_type: type[T], budget_s: float = float("inf")
     ) -> T:

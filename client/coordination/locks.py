@@ -149,6 +149,11 @@ def contender_of(lock: LockHandle) -> Contender:
     return lock._contender
 
 
+async def put_on_hold(lock: LockHandle, hold_ms: int, *, dry_run: bool = False) -> bool:
+    """Give up ``lock``, but let nobody else take it for ``hold_ms``. See ``SessionKeeper.hold``."""
+    return await lock._granted().hold(lock.name, hold_ms, dry_run=dry_run)
+
+
 class AsyncLock(LockHandle):
     """A lock of an ``AsyncArtemisClient``. If it is lost, the body of ``async with`` is cancelled.
 

@@ -43,6 +43,7 @@ from artemis.coordination.commands import (
     Acquire,
     CloseSession,
     Detach,
+    HoldLock,
     MovePrimary,
     OpenSession,
     Release,
@@ -230,6 +231,11 @@ def locks(name, registry):
     yield Revoke(name)
     yield CloseSession(name)
     yield ForceRelease(name)
+    for finished in (f"{name}-revoked", f"{name}-on-hold"):
+        yield OpenSession(finished, 10_000, name)
+        yield Acquire(finished, finished)
+        yield HoldLock(finished, finished, 20_000)
+    yield Revoke(f"{name}-revoked")
     yield unregister(holder)
 
 

@@ -293,6 +293,7 @@ COORDINATION = [
     coordinate("locks/acquire", name="other", session=WAITER),
     coordinate("locks/release", name="cron", session=HOLDER),
     coordinate("locks/detach", name="bound", session=HOLDER),
+    coordinate("locks/hold", name="cron", session=HOLDER, hold_ms=60_000),
     coordinate("locks/revoke", name="cron"),
     coordinate("locks/revoke", "by force", name="cron", force=True),
     coordinate("primaries/enable", service_id="orders"),

@@ -11,6 +11,7 @@ NAME_BYTES_MAX = 1024
 KEY_VALUE_BYTES_MAX = 512 * 1024
 LOCK_VALUE_BYTES_MAX = 1024
 LOCK_LIMIT_MAX = 1_000
+LOCK_HOLD_MS_MAX = 31 * 86_400_000
 OPERATIONS_MAX = 128
 """Most operations in one transaction. The same limit applies to its conditions."""
 TRANSACTION_BYTES_MAX = 1024 * 1024 - 512

@@ -8,7 +8,7 @@ from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.coordination import schemas
 from artemis.api.protocols.coordination.codec import Codec, parse_since, parse_topic
 from artemis.api.service.event_filters import EventFilter, format_position, parse_position
-from artemis.coordination.commands import Acquire, Detach, Release, Revoke
+from artemis.coordination.commands import Acquire, Detach, HoldLock, Release, Revoke
 
 
 class SessionRoutes:
@@ -77,10 +77,18 @@ class LockRoutes:
         detached = await self._locks.detach(call, Detach(body.name, body.session, body.attempt))
         return self._codec.respond(schemas.DetachedResponse(self._codec.revision, detached))
 
+    async def hold(self, request: ApiRequest) -> ApiResponse:
+        call, body = await self._codec.write(request, schemas.PutLockOnHold)
+        on_hold = await self._locks.hold(call, HoldLock(body.name, body.session, body.hold_ms), dry_run=body.dry_run)
+        return self._codec.respond(schemas.OnHoldResponse(self._codec.revision, on_hold))
+
     async def revoke(self, request: ApiRequest) -> ApiResponse:
         call, body = await self._codec.write(request, schemas.RevokeLock)
         tokens = await self._locks.revoke(call, Revoke(body.name, body.token or 0, body.force))
-        return self._codec.respond(schemas.RevokedResponse(self._codec.revision, list(tokens)))
+        response = schemas.RevokedResponse(self._codec.revision, list(tokens))
+        if tokens and not body.force and self._locks.have_ended(body.name, tokens):
+            response.ended = True
+        return self._codec.respond(response)
 
     async def page(self, request: ApiRequest) -> ApiResponse:
         read, query = await self._codec.read(request, schemas.LocksQuery)

@@ -143,6 +143,13 @@ class DetachLock(Request, frozen=True):
     attempt: Attempt = 0
 
 
+class PutLockOnHold(Request, frozen=True):
+    name: str
+    session: SessionId
+    hold_ms: Annotated[Positive, Meta(description="How long the lock stays taken, from now. At most 31 days.")]
+    dry_run: Annotated[bool, Meta(description="Only check that the cluster would accept the request.")] = False
+
+
 class RevokeLock(Request, frozen=True):
     name: str
     token: Annotated[Positive, Meta(description="Only the holder with this fencing token.")] | None = None
@@ -185,9 +192,17 @@ class DetachedResponse(Struct):
     detached: Annotated[bool, Meta(description="False if the session does not hold the lock, or it is revoked.")]
 
 
+class OnHoldResponse(Struct):
+    revision: Revision
+    on_hold: Annotated[bool, Meta(description="False if the lock was lost or revoked, and in a dry run.")]
+
+
 class RevokedResponse(Struct):
     revision: Revision
     revoked: list[FencingToken]
+    ended: (
+        Annotated[bool, Meta(description="Without `force`: they have already ended, as a hold does.")] | UnsetType
+    ) = UNSET
 
 
 class LocksResponse(Struct):

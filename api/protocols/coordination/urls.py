@@ -33,6 +33,7 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         RouteSpec(POST, "/locks/acquire", locks.acquire, operations.ACQUIRE_LOCK, fast=True),
         RouteSpec(POST, "/locks/release", locks.release, operations.RELEASE_LOCK, fast=True),
         RouteSpec(POST, "/locks/detach", locks.detach, operations.DETACH_LOCK),
+        RouteSpec(POST, "/locks/hold", locks.hold, operations.HOLD_LOCK),
         RouteSpec(POST, "/locks/revoke", locks.revoke, operations.REVOKE_LOCK),
         RouteSpec(GET, "/locks/history", locks.history, operations.GET_LOCK_HISTORY),
         RouteSpec(GET, "/primaries", primaries.page, operations.LIST_PRIMARIES),

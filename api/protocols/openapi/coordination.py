@@ -96,6 +96,15 @@ OPERATIONS = (
         _CLAIM,
     ),
     CoordinationOperation(
+        "holdLock",
+        "Keep a lock taken after the work is done",
+        "Ends the session, but its lock stays taken for `hold_ms`, unless it is revoked or released. Do not close the "
+        "session afterwards, which would release it. Safe to repeat.",
+        schemas.PutLockOnHold,
+        schemas.OnHoldResponse,
+        {"name": _CLAIM["name"], "session": _SESSION, "hold_ms": 300_000},
+    ),
+    CoordinationOperation(
         "listLocks",
         "List locks",
         "A listing by `prefix` shows the first 10 waiters of each lock, and one by `name` shows all.",

@@ -130,6 +130,6 @@ class ConsulSessions:
         async for some in slices(list(map(sessions.by_id.__getitem__, sessions.ids.with_prefix("")))):
             for each in some:
                 is_named = node is None or (each.terms is not None and canonical(each.terms.node) == canonical(node))
-                if is_named and not each.restored and owns(principal, each.creator):
+                if is_named and not each.retired and owns(principal, each.creator):
                     found.append(each)
         return found

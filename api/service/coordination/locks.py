@@ -12,7 +12,7 @@ from operator import attrgetter
 
 from artemis.access.scopes import ServiceScope
 from artemis.api.common.coordination import limits
-from artemis.api.common.errors import PermissionDenied, SessionNotFound
+from artemis.api.common.errors import PermissionDenied, SessionNotFound, StateConflict
 from artemis.api.common.text import shown
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.access.auth import Authorizer
@@ -32,9 +32,9 @@ from artemis.api.service.event_filters import EventFilter, Position
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE, slices
 from artemis.api.service.work import pause
-from artemis.api.service.writes.commit import commit
+from artemis.api.service.writes.commit import commit, wait_for_log_format
 from artemis.api.service.writes.retries import idempotency_key
-from artemis.coordination.commands import Acquire, Detach, Release, Revoke
+from artemis.coordination.commands import Acquire, Detach, HoldLock, Release, Revoke
 from artemis.coordination.model import WAITERS_MAX, LockClaim, elected_service, primary_lock
 from artemis.errors import InvalidInput
 from artemis.model import InstanceKey, canonical, identity
@@ -115,11 +115,30 @@ class LockService:
         """
         return await self._change_claim(call, command)
 
-    async def _change_claim(self, call: CallContext, command: Release | Detach) -> bool:
-        call.describe = lambda: {"lock": command.lock[: limits.NAME_BYTES_MAX], "session": command.session_id}
+    async def hold(self, call: CallContext, command: HoldLock, *, dry_run: bool) -> bool:
+        """End a session, but keep its lock taken for a time. Returns False if the tenure has ended or is revoked.
+
+        A dry run changes nothing, and fails as the write would. So a client can ask before it starts its work.
+        """
+        if not 1 <= command.hold_ms <= limits.LOCK_HOLD_MS_MAX:
+            raise InvalidInput("hold_ms", f"must be 1 to {limits.LOCK_HOLD_MS_MAX} (31 days), not {command.hold_ms}")
+        if elected_service(command.lock) is not None:
+            raise InvalidInput("name", "must not elect a primary, because the service would have none during the hold")
+        await wait_for_log_format(self._node, call.deadline)
+        if self._node.registry.log_format < HoldLock.since_format:
+            raise StateConflict("a lock cannot be put on hold until the upgrade of the cluster is finalized")
+        return await self._change_claim(call, command, dry_run=dry_run)
+
+    async def _change_claim(
+        self, call: CallContext, command: Release | Detach | HoldLock, *, dry_run: bool = False
+    ) -> bool:
+        fields: dict[str, object] = {"lock": command.lock[: limits.NAME_BYTES_MAX], "session": command.session_id}
+        if isinstance(command, HoldLock):
+            fields |= {"hold_ms": command.hold_ms, "dry_run": dry_run}
+        call.describe = lambda: fields
         limits.check_name("name", command.lock)
         _authorize(self._authorizer, call.principal, command.lock)
-        if await self._sessions.find(call, command.session_id) is None:
+        if await self._sessions.find(call, command.session_id) is None or dry_run:
             return False
         return (await commit(self._node, call, command, Coordinated)).took_effect
 
@@ -132,6 +151,11 @@ class LockService:
         outcome = await commit(self._node, call, command, Coordinated, idempotency_key(call.request_id, command))
         fields["fencing_tokens"] = outcome.tokens
         return outcome.tokens
+
+    def have_ended(self, name: str, tokens: tuple[int, ...]) -> bool:
+        """Whether none of the tenures with these fencing tokens lasts, according to this node's applied state."""
+        lock = self._node.registry.locks.by_name.get(name)
+        return lock is None or {claim.token for claim in lock.holders.values()}.isdisjoint(tokens)
 
     def _validate(self, command: Acquire) -> None:
         limits.check_name("name", command.lock)
@@ -216,6 +240,9 @@ class LockService:
         lock, sessions = registry.locks.by_name[name], registry.sessions.by_id
         queue = enumerate(islice(lock.waiters.values(), waiters_max), 1)
         holders = [ClaimInfo.of(claim, sessions[claim.session_id].name) for claim in lock.holders.values()]
+        for holder, claim in zip(holders, lock.holders.values(), strict=True):
+            if claim.is_on_hold:
+                holder.hold_left_ms = max(0, claim.ends_ms - registry.clock_ms)
         waiters = [ClaimInfo.of(claim, sessions[claim.session_id].name, position) for position, claim in queue]
         return LockInfo(
             name=name,

@@ -35,6 +35,7 @@ LIST_LOCKS = Operation(name="list-locks", permission="locks", read_limit="applie
 ACQUIRE_LOCK = _lock_write(name="acquire-lock", waits=True, openapi="acquireLock")
 RELEASE_LOCK = _lock_write(name="release-lock", openapi="releaseLock")
 DETACH_LOCK = _lock_write(name="detach-lock", openapi="detachLock")
+HOLD_LOCK = _lock_write(name="hold-lock", openapi="holdLock")
 REVOKE_LOCK = _lock_write(name="revoke-lock", rate_limit="manage", openapi="revokeLock")
 GET_LOCK_HISTORY = Operation(name="lock-history", permission="locks", read_limit="applied", openapi="getLockHistory")
 

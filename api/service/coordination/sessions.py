@@ -152,7 +152,7 @@ class SessionService:
             raise PermissionDenied(denial)
 
     async def find(self, call: CallContext, session_id: str) -> Session | None:
-        """The session with this id, including one restored from a backup.
+        """The session with this id, including a retired one.
 
         Returns None only after a read barrier has confirmed that it is missing. Raises ``PermissionDenied`` if it
         belongs to another token.
@@ -168,7 +168,7 @@ class SessionService:
     async def require(self, call: CallContext, session_id: str) -> Session:
         """The session with this id, which the caller may use."""
         session = await self.find(call, session_id)
-        if session is None or session.restored:
+        if session is None or session.retired:
             raise SessionNotFound
         return session
 

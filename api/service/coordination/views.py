@@ -41,6 +41,7 @@ class ClaimInfo(Struct, gc=False):
     service_id: str | None
     instance_id: str | None
     value: bytes | None
+    hold_left_ms: Annotated[int, Meta(description="If the lock is on hold: for how much longer.")] | UnsetType = UNSET
 
     @classmethod
     def of(cls, claim: LockClaim, session_name: str, position: int | None = None, *, value: bool = True) -> ClaimInfo:

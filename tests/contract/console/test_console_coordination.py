@@ -112,6 +112,18 @@ def test_a_revocation_waits_for_the_holder_unless_it_is_forced():
     assert page.column("Holder")[0].startswith("second")
 
 
+def test_a_lock_on_hold_is_shown_and_ends_with_its_revocation():
+    console = Console()
+    first, _ = acquire(console, "reports", "first"), acquire(console, "reports", "second")
+    call(console, "locks/hold", name="reports", session=first["session"], hold_ms=300_000)
+    assert console.get("locks").column("State") == ["on hold, 5m left"]
+    confirm = console.get(console.get("locks").link("revoke?"))
+    assert "passes on at once" in confirm.text
+    page = follow(console, console.post("revoke", hidden_fields(confirm)))
+    assert "no longer has the lock" in page.text
+    assert page.column("Holder")[0].startswith("second")
+
+
 def test_an_old_form_does_not_revoke_the_next_holder():
     console = Console()
     first, _ = acquire(console, "reports", "first"), acquire(console, "reports", "second")

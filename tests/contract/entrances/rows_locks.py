@@ -126,6 +126,19 @@ ROWS = [
         expected=[("second", "held")],
     ),
     Row(
+        name="hold of a lock",
+        given=held,
+        http=Post("locks/hold", {**CLAIM, "hold_ms": 60_000}),
+        then=lambda site: (holders(site), session_names(site)),
+        expected=([("first", "held")], ["second"]),
+    ),
+    Row(
+        name="hold of a lock for too long",
+        given=held,
+        http=Post("locks/hold", {**CLAIM, "hold_ms": 32 * 86_400_000}),
+        refusal="31 days",
+    ),
+    Row(
         name="detaching of a lock from its instance",
         given=held_for_an_instance,
         http=Post("locks/detach", CLAIM),

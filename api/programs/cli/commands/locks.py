@@ -18,7 +18,18 @@ from artemis.api.programs.cli.commands.completion import service_names
 from artemis.api.programs.cli.commands.history import ACTOR, BEFORE, UNTIL, hint_extent, table_with_actors
 from artemis.api.programs.cli.extras import require_unix
 from artemis.api.programs.cli.options import CliCommand, CliGroup, seconds, seconds_or_zero
-from artemis.api.programs.cli.output import EXIT_USAGE, CommandError, hint, printable, show, table, time_of, warn
+from artemis.api.programs.cli.output import (
+    EXIT_NO,
+    EXIT_USAGE,
+    CommandError,
+    hint,
+    printable,
+    show,
+    table,
+    time_of,
+    to_command_error,
+    warn,
+)
 from artemis.api.programs.cli.permissions import skip_denied_discovery
 from artemis.api.programs.cli.removals import notice_of
 from artemis.api.programs.cli.wrapper import flags
@@ -46,6 +57,21 @@ RETRY_S = 1.0
     "--wait", metavar="TIME", type=seconds_or_zero, help="Give up after this time; 0 tries once. [default: never]"
 )
 @click.option(
+    "-E",
+    "--conflict-exit-code",
+    metavar="CODE",
+    type=click.IntRange(0, 255),
+    default=1,
+    show_default=True,
+    help="The exit code if the lock was not free within --wait. With 0, nothing is printed.",
+)
+@click.option(
+    "--hold",
+    metavar="TIME",
+    type=seconds,
+    help="If COMMAND succeeds, the cluster keeps the lock taken for this long after artemis lock has exited.",
+)
+@click.option(
     "--limit", type=click.IntRange(1), default=1, show_default=True, help="Maximum number of holders, for a semaphore."
 )
 @click.option(
@@ -61,6 +87,8 @@ def lock(
     command: tuple[str, ...],
     ttl: float,
     wait: float | None,
+    conflict_exit_code: int,
+    hold: float | None,
     limit: int,
     leftovers: flags.LeftoverPolicy,
     same_job: bool,
@@ -71,7 +99,7 @@ def lock(
     of COMMAND get SIGTERM, and then SIGKILL before anyone else can hold the lock. After COMMAND exits, the lock stays
     held while its background jobs run. Daemons keep running without the lock.
 
-    The exit code is that of COMMAND, 1 if the lock was not free within --wait, or 75 if it was lost.
+    The exit code is that of COMMAND, --conflict-exit-code if the lock was not free, or 75 if it was lost.
 
     Example: artemis lock reports/nightly -- ./report.sh
     """
@@ -80,7 +108,7 @@ def lock(
     from artemis.api.programs.cli.wrapper.guard import EXIT_LOCK_LOST, GuardedProgram
     from artemis.api.programs.cli.wrapper.leftovers import after_lock
     from artemis.api.programs.cli.wrapper.relay import SignalRelay
-    from artemis.client import LockLost, exit_on_sigterm
+    from artemis.client import LockLost, LockTimeout, exit_on_sigterm
 
     with SignalRelay(is_same_job=same_job) as signals:
         exit_on_sigterm()  # so that a waiter leaves the queue
@@ -92,27 +120,66 @@ def lock(
             programs.show_client_log()
             signals.ensure_witness()  # starts the helper process that detects Ctrl-C during the wait
             skip_denied_discovery(client)
-            acquired = _wait_for_lock(client, stack, name, round(ttl * 1000), wait, limit)
+            try:
+                acquired = _wait_for_lock(client, stack, name, round(ttl * 1000), wait, limit)
+            except LockTimeout as exc:
+                if conflict_exit_code == 0:  # an expected skip, for which cron should send no mail
+                    return 0
+                state = f"was not free within {wait:g} s" if wait else "is taken"
+                message = f"the lock {name!r} {state}; see artemis locks"
+                raise CommandError(message, conflict_exit_code, "lock-timeout") from exc
+            if hold is not None:
+                _check_hold(acquired, hold)
             signals.start()
             with GuardedProgram(command, acquired, ttl, signals) as program:
                 while program.is_running:
                     program.poll()
                 after_lock(program, leftovers)
                 reason = program.lost_reason
+            if hold is not None and reason is None and program.exit_code == 0:
+                _hold(acquired, hold)
         if reason is not None or program.exit_code is None:
             raise CommandError(f"lost the lock {name!r} while the command ran: {reason}", EXIT_LOCK_LOST, "lock-lost")
         return signals.finish(program.exit_code)
 
 
+def _check_hold(acquired: Lock, hold_s: float) -> None:
+    """Fail before the program runs if the cluster would refuse the hold, as it does during an upgrade."""
+    from artemis.client.coordination.locks import put_on_hold
+    from artemis.client.runtime.blocking import run_sync
+
+    try:
+        run_sync(put_on_hold(acquired, math.ceil(hold_s * 1000), dry_run=True))
+    except ArtemisError as exc:
+        error = to_command_error(exc)
+        # Never the exit code 1, which a script takes for "another host runs the job".
+        exit_code = EXIT_USAGE if error.exit_code == EXIT_NO else error.exit_code
+        raise CommandError(f"cannot use --hold, so the command was not run: {error.message}", exit_code) from exc
+
+
+def _hold(acquired: Lock, hold_s: float) -> None:
+    """Put the lock on hold. A failure is only a warning: an exit code would make callers repeat work that is done."""
+    from artemis.client.coordination.locks import put_on_hold
+    from artemis.client.runtime.blocking import run_sync
+
+    try:
+        if run_sync(put_on_hold(acquired, math.ceil(hold_s * 1000))):
+            return
+        problem = "is not on hold (it was revoked or has expired)"
+    except ArtemisError as exc:
+        problem = f"{'is not' if exc.definite else 'may not be'} on hold ({exc.message})"
+    warn(f"the command succeeded, but the lock {acquired.name!r} {problem}, so another host may run it again")
+
+
 def _wait_for_lock(
     client: ArtemisClient, stack: ExitStack, name: str, ttl_ms: int, wait_s: float | None, limit: int
 ) -> Lock:
-    """Acquire a lock, and hold it until ``stack`` is closed.
+    """Acquire a lock, and hold it until ``stack`` is closed. Raises ``LockTimeout``.
 
     Unlike ``client.lock``, this retries while an outage or a full quota prevents joining the lock's queue.
     """
     from artemis.api.programs.cli.wrapper import programs
-    from artemis.client import ClusterUnavailable, LockTimeout, Refused
+    from artemis.client import ClusterUnavailable, Refused
 
     give_up_at = time.monotonic() + (math.inf if wait_s is None else wait_s)
     timeout_s = wait_s
@@ -120,9 +187,6 @@ def _wait_for_lock(
     while True:
         try:
             return stack.enter_context(client.lock(name, ttl_ms=ttl_ms, timeout_s=timeout_s, limit=limit))
-        except LockTimeout as exc:
-            state = f"was not free within {wait_s:g} s" if wait_s else "is taken"
-            raise CommandError(f"the lock {name!r} {state}; see artemis locks", code="lock-timeout") from exc
         except ArtemisError as exc:
             if not programs.is_temporary(exc) or time.monotonic() >= give_up_at:
                 raise
@@ -160,7 +224,8 @@ def locks(
 ) -> None:
     """List the holders and waiters of the locks whose names begin with PREFIX.
 
-    After --revoke, the next waiter starts when the holder releases the lock or its TTL has passed.
+    After --revoke, the next waiter starts when the holder releases the lock or its TTL has passed. A lock that is
+    on-hold, after artemis lock --hold, is free at once.
 
     Example: artemis locks reports/
     """
@@ -187,12 +252,16 @@ def locks(
         for each in result["locks"]:
             if hidden := each["waiter_count"] - len(each["waiters"]):
                 hint(f"{printable(each['name'])} has {hidden} more waiters.")
+            for claim in each["holders"]:
+                if "hold_left_ms" in claim:
+                    hint(f"{printable(each['name'])} is on hold for another {duration(claim['hold_left_ms'])}.")
 
 
 def _claim_rows(listed: Mapping[str, Any]) -> Iterator[tuple[Any, ...]]:
     for claim in (*listed["holders"], *listed["waiters"]):
         age = duration(max(0.0, time.time() * 1000 - claim["since_at"]))
-        yield listed["name"], claim["state"], claim["session_name"], claim["instance_id"], claim["token"], age
+        state = "on-hold" if "hold_left_ms" in claim else claim["state"]
+        yield listed["name"], state, claim["session_name"], claim["instance_id"], claim["token"], age
 
 
 def _read_all(path: str, name_field: str, **query: str | None) -> dict[str, Any]:
@@ -211,7 +280,7 @@ def _revoke(name: str, token: int | None, force: bool, request_id: str | None) -
         which = "no holder" if token is None else f"no holder with the token {token}"
         raise CommandError(f"the lock {name!r} has {which}; see artemis locks")
     tokens = ", ".join(map(str, result["revoked"]))
-    when = "now" if force else "when the holder releases it or its TTL has passed"
+    when = "now" if force or result.get("ended") else "when the holder releases it or its TTL has passed"
     show(result, [f"revoked {printable(name)} (token {tokens}); the next waiter starts {when}"])
     if force:
         warn("The former holder may still be working. Only resources that check the fencing token are safe from it.")
