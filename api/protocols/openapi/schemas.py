@@ -175,7 +175,15 @@ FailedInstance = derive(
     **_FAILURE,
 )
 FailedKey = derive("FailedKey", "A key that was refused or is unknown.", model.InstanceKey, required=_KEY, **_FAILURE)
-_OPTIONAL_STATE = {"permanent", "imported_from", "team", "only_rolled_back", "no_share", "pulled_out_by"}
+_OPTIONAL_STATE = {
+    "permanent",
+    "imported_from",
+    "team",
+    "only_rolled_back",
+    "only_pulled_out",
+    "no_share",
+    "pulled_out_by",
+}
 RegisteredInstance = derive(
     "RegisteredInstance",
     "An instance as it was registered, whether clients see it, and its lease.",

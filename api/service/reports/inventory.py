@@ -186,6 +186,8 @@ class InstanceState(NamedTuple):
     """The team that owns its service."""
     only_rolled_back: bool | UnsetType = UNSET
     """It would be available but for the rollback of its group."""
+    only_pulled_out: bool | UnsetType = UNSET
+    """It would be available but for pull-outs: its status is up, and its checks pass."""
     no_share: bool | UnsetType = UNSET
     """It serves, but the rule ``canary`` or its own weight gives it no requests."""
     pulled_out_by: list[TargetFields] | UnsetType = UNSET
@@ -451,6 +453,7 @@ class InventoryService:
         record = view.find(record.key) or record  # its verdicts may have changed
         instance = record.instance
         state = RoutingTable(view).state(record, instance)
+        is_only_pulled_out = state is State.PULLED_OUT and _is_healthy(view, record, instance)
         return InstanceState(
             in_traffic=state.is_listed,
             held=record.lease_id in view.held,
@@ -467,12 +470,11 @@ class InventoryService:
             routing_state=state.value,
             imported_from=record.imported_from or UNSET,
             team=self._team(record.service_id),
-            only_rolled_back=(state is State.PULLED_OUT and self._is_only_rolled_back(view, record, instance)) or UNSET,
+            only_rolled_back=(is_only_pulled_out and self._is_only_rolled_back(record, instance)) or UNSET,
+            only_pulled_out=is_only_pulled_out or UNSET,
         )
 
-    def _is_only_rolled_back(self, view: ServiceView, record: Record, instance: Instance) -> bool:
-        if record.failing or record.drained or record.lease_id in view.held or not is_serving(instance):
-            return False
+    def _is_only_rolled_back(self, record: Record, instance: Instance) -> bool:
         hiding = self._node.registry.traffic.hiding(instance, record.key)
         return {each.name for row in hiding for each in row.operations} == {ROLLBACK}
 
@@ -485,6 +487,11 @@ class InventoryService:
         if state is State.WARNING:
             return with_warnings
         return state is not State.PULLED_OUT and not state.is_up
+
+
+def _is_healthy(view: ServiceView, record: Record, instance: Instance) -> bool:
+    """Whether an instance would be available if no operator had pulled it out."""
+    return is_serving(instance) and not (record.failing or record.drained or record.lease_id in view.held)
 
 
 def _searched_text(instance: Instance) -> str:
