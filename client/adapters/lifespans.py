@@ -16,6 +16,7 @@ from artemis.client.adapters.serving import POLL_S, WARN_AFTER_S, Address
 from artemis.client.adapters.supervisor import Supervisor
 from artemis.client.adapters.targets import accept_calls_to, with_target
 from artemis.client.adapters.uvicorn_server import UvicornServer
+from artemis.client.runtime.event_loop import background_task
 
 logger = logging.getLogger("artemis.client")
 
@@ -45,7 +46,7 @@ class ApplicationRun:
             self._server.guard_application()
             if self._gets_signals:
                 self._server.postpone_exit(self._may_exit)
-        self._listing_task = asyncio.create_task(self._keep_listed())
+        self._listing_task = background_task(self._keep_listed())
 
     async def _keep_listed(self) -> None:
         """List the instance for as long as its port leads to this server."""
@@ -110,7 +111,7 @@ class ApplicationRun:
         if self._draining is None:
             if not self._listing.is_listed and self._supervisor is None:
                 return True
-            self._draining = asyncio.create_task(self._drain(self._server))
+            self._draining = background_task(self._drain(self._server))
         return self._draining.done()
 
     async def _drain(self, server: UvicornServer) -> None:

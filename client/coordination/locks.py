@@ -18,6 +18,7 @@ from artemis.client.coordination.contender import Contender
 from artemis.client.coordination.coordinator import Coordinator
 from artemis.client.coordination.keeper import SessionKeeper
 from artemis.client.errors import LockLost, LockTimeout
+from artemis.client.runtime.event_loop import background_task
 from artemis.errors import InvalidInput
 
 
@@ -189,7 +190,7 @@ class AsyncLock(LockHandle):
         # other cancellations.
         self._body = asyncio.timeout(None)
         await self._body.__aenter__()
-        self._canceller = asyncio.create_task(self._cancel_body_when_lost(handle._granted()))
+        self._canceller = background_task(self._cancel_body_when_lost(handle._granted()))
         return handle
 
     async def __aexit__(

@@ -5,13 +5,21 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
+from contextvars import Context
+from typing import Any
 
 from artemis.client.errors import ClientClosed
 from artemis.client.runtime.base import Environment, Runtime, T, Work
 
 FINAL_CALLBACKS_TIMEOUT_S = 1.0
 """How long callbacks may run when the event loop shuts down."""
+
+
+def background_task(work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
+    """Start a task without the caller's context variables, such as the trace or the user of a request."""
+    # Not ``create_task(context=…)``, which fails if the application's task factory lacks that parameter.
+    return Context().run(asyncio.create_task, work, name=name)
 
 
 class _LoopTask:
@@ -92,12 +100,12 @@ class EventLoopRuntime(Runtime):
         async def run() -> None:
             await work()
 
-        loop = asyncio.get_running_loop()  # raises outside an event loop, before a coroutine is created
-        return _LoopTask(self.spawn(loop.create_task(run(), name=f"artemis-client-{name}")))
+        asyncio.get_running_loop()  # raises outside an event loop, before a coroutine is created
+        return _LoopTask(self.spawn(background_task(run(), f"artemis-client-{name}")))
 
     def spawn(self, work: Awaitable[object]) -> asyncio.Future[object]:
-        """Run ``work`` in a task that outlives the cancellation of the current one."""
-        task = asyncio.ensure_future(work)
+        """Run ``work`` in a task that outlives the cancellation of the current one, with an empty context."""
+        task = Context().run(asyncio.ensure_future, work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task

@@ -16,7 +16,7 @@ import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 
 from artemis.client.runtime import greenlets
 from artemis.client.runtime.base import Environment, Runtime, T, Work
@@ -56,7 +56,8 @@ class _ThreadTask:
 
     def start(self, name: str) -> None:
         self.thread = threading.Thread(target=self._run, name=f"artemis-client-{name}", daemon=True)
-        self.thread.start()
+        # Since Python 3.14, a thread may inherit the context variables of its starter, such as those of a request.
+        Context().run(self.thread.start)
 
     def start_in_os_thread(self) -> None:
         start_greenlet = greenlets.greenlet_starter()
