@@ -183,9 +183,9 @@ class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, K
         """Let a registered instance compete to be the primary of its service, until it resigns or is unregistered.
 
         - ``on_elected``, ``on_deposed``: called at the start and end of each term, with the campaign if they take an
-          argument. They may be ``async def``. The lock is released after ``on_deposed`` has returned. A blocking
-          ``on_elected`` must return promptly, because ``on_deposed`` waits for it. The asyncio client cancels an
-          ``on_elected`` that is still running when the term ends.
+          argument. They may be ``async def``. The lock is released after both have returned. When the term ends, the
+          asyncio client cancels a running ``on_elected``. If it still runs up to a second later, either client calls
+          ``on_deposed`` concurrently, and again once ``on_elected`` has returned.
         - ``ttl_ms``: how long the service is without a primary after this one has died.
         - ``standby``: compete although the instance does not serve yet, for a program that starts when elected.
 

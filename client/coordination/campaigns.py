@@ -9,12 +9,15 @@ import inspect
 import logging
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Generic, TypeVar
 
 from artemis.client.coordination.coordinator import Coordinator
+from artemis.client.coordination.keeper import SessionKeeper
 from artemis.client.coordination.locks import AsyncLock, LockHandle, contender_of
 from artemis.client.registration.registrations import RegistrationView
+from artemis.client.runtime.base import Event
 from artemis.errors import ArtemisError, InvalidInput
 from artemis.model import InstanceKey, canonical
 
@@ -22,6 +25,9 @@ logger = logging.getLogger("artemis.client")
 
 Callback = Callable[..., object] | None
 LockT = TypeVar("LockT", bound=LockHandle)
+
+DEPOSE_DELAY_S_MAX = 1.0
+"""How long ``on_deposed`` waits for an ``on_elected`` that is still running when the term ends."""
 
 
 class CampaignHandle(Generic[LockT]):
@@ -60,8 +66,10 @@ class CampaignHandle(Generic[LockT]):
         self._on_elected, self._on_deposed = callbacks
         self._resigned = client.runtime.new_event()
         self._finished = client.runtime.new_event()
-        self._runner: object = None
-        """The thread or task that is running a callback."""
+        self._runners = set[object]()
+        """The threads or tasks that are running a callback."""
+        self._deposing_early: Event | None = None
+        """Exists if ``on_deposed`` was called beside this term's ``on_elected``, and is set when that call returns."""
         self.last_error: ArtemisError | None = None
         """Why the campaign could not join the queue at its last attempt, or None. It keeps trying."""
         client.track(self)
@@ -103,7 +111,7 @@ class CampaignHandle(Generic[LockT]):
     async def wait_released(self, budget_s: float | None) -> None:
         """Wait up to ``budget_s`` seconds until ``on_deposed`` has returned and the lock is released."""
         # A forked child would wait for ever, and so would a callback that resigns.
-        if os.getpid() == self._pid and self._runner is not self._client.runtime.current_task():
+        if os.getpid() == self._pid and self._client.runtime.current_task() not in self._runners:
             await self._client.runtime.wait(self._finished, budget_s)
 
     def _next_lock(self) -> LockT:
@@ -151,34 +159,71 @@ class CampaignHandle(Generic[LockT]):
         if not is_wanted:
             await self._contender.free()
             return
-        startup = await client.runtime.start_callback(lambda: self._notify("on_elected", self._on_elected))
+        elected = client.runtime.new_event()
+        if self._on_elected is not None and self._on_deposed is not None:
+            with suppress(RuntimeError):  # without another thread, the callbacks still run one after the other
+                client.runtime.start("campaign", partial(self._depose_early, tenure, elected))
+        startup = await client.runtime.start_callback(partial(self._elect, elected))
         try:
             await tenure.wait_ended(None)
             logger.info("no longer the primary of %r: %s", self._lock.name, self._lock.lost_reason)
         finally:
             if startup is not None:
                 await startup.stop()
+            with client.runtime.lock:
+                elected.set()  # its task may have been cancelled before it began
+            if self._deposing_early is not None:
+                await client.runtime.wait(self._deposing_early, None)
+                self._deposing_early = None
+            # Also after an early call: a slow ``on_elected`` may have started its work only after that.
             await self._notify("on_deposed", self._on_deposed)
             await self._contender.free()
 
-    async def _notify(self, name: str, callback: Callback) -> None:
+    async def _elect(self, elected: Event) -> None:
+        """Run ``on_elected``, and set ``elected`` when it has returned."""
+        try:
+            has_succeeded = await self._notify("on_elected", self._on_elected)
+        finally:
+            elected.set()
+        if not has_succeeded:
+            # An instance that failed to start must not stay the primary. The delay keeps it from spinning.
+            await self._client.runtime.wait(self._resigned, self._client.factory.pause_s())
+            self._contender.abandon("on_elected raised an exception")
+
+    async def _depose_early(self, tenure: SessionKeeper, elected: Event) -> None:
+        """Call ``on_deposed`` if the term ends and ``on_elected`` does not return, as it may be waiting for that."""
+        runtime = self._client.runtime
+        while not await tenure.wait_ended(DEPOSE_DELAY_S_MAX):
+            if elected.is_set():
+                return
+        # Leave half of the time until a successor may start for stopping. A cancelled task always gets a moment.
+        await runtime.wait(elected, min(DEPOSE_DELAY_S_MAX, max(0.1, (tenure.deadline - runtime.clock()) / 2)))
+        with runtime.lock:
+            if elected.is_set():
+                return
+            self._deposing_early = returned = runtime.new_event()
+        try:
+            logger.warning("on_elected of %r is still running after its term, so on_deposed runs now", self._lock.name)
+            await self._notify("on_deposed", self._on_deposed)
+        finally:
+            returned.set()
+
+    async def _notify(self, name: str, callback: Callback) -> bool:
+        """Run a callback. Return False if it has raised an exception."""
         if callback is None:
-            return
+            return True
         runtime = self._client.runtime
         if _takes_an_argument(callback):
             callback = partial(callback, self)
-        self._runner = runtime.current_task()
+        runner = runtime.current_task()
+        self._runners.add(runner)
         try:
             error = await runtime.attempt(runtime.run_callback(callback))
-            if error is None:
-                return
-            logger.error("%s raised an exception", name, exc_info=error)
-            if name == "on_elected":
-                # An instance that failed to start must not stay the primary. The delay keeps it from spinning.
-                await runtime.wait(self._resigned, self._client.factory.pause_s())
-                self._contender.abandon("on_elected raised an exception")
         finally:
-            self._runner = None
+            self._runners.discard(runner)
+        if error is not None:
+            logger.error("%s raised an exception", name, exc_info=error)
+        return error is None
 
 
 class AsyncCampaign(CampaignHandle[AsyncLock]):
