@@ -40,6 +40,7 @@ from artemis.api.programs.cli.commands.wait import wait
 from artemis.api.programs.cli.commands.watch import watch
 from artemis.api.programs.cli.convert.command import convert_config
 from artemis.api.programs.cli.extras import CannotRun
+from artemis.api.programs.cli.monitoring.command import monitoring
 from artemis.api.programs.cli.options import CliGroup
 from artemis.api.programs.cli.output import (
     EXIT_INTERRUPTED,
@@ -81,7 +82,7 @@ SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Manage access": (token, issuer, whoami, team),
     "Regions": (region, failover),
     "Migrate": (bridge, host),
-    "Configure": (context, config, convert_config, xds_bootstrap, completion),
+    "Configure": (context, config, convert_config, xds_bootstrap, monitoring, completion),
 }
 """All commands, grouped and ordered as in the help."""
 

@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from artemis.api.programs.cli import tools
+from artemis.api.programs.cli.monitoring.command import FILES
 from tests.support.paths import ROOT
 
 ROOMS = ("consensus", "api", "client")
@@ -133,3 +135,13 @@ def test_an_installed_package_runs_away_from_the_tree_beside_folders_of_the_same
     where = run(python, "-c", probe, cwd=tmp_path).split()
     assert where[:2] == ["True", "True"]
     assert Path(where[2]).is_relative_to(environment)
+    for name, file in FILES.items():
+        printed = run(environment / "bin" / "artemis", "monitoring", name, cwd=tmp_path)
+        assert printed == (ROOT / "configs" / file).read_text("utf-8")
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_the_monitoring_files_in_configs_are_links_to_what_the_command_prints(name: str, capsysbinary) -> None:
+    link = ROOT / "configs" / FILES[name]
+    assert tools.main(["monitoring", name]) == 0
+    assert (link.is_symlink(), capsysbinary.readouterr().out) == (True, link.read_bytes())
