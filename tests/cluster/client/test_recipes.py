@@ -509,5 +509,21 @@ def test_a_celery_worker_starts_during_an_outage_with_its_settings(site):
     assert limit_in_worker() == b"50\n"
 
 
+def test_the_application_with_a_shared_client_is_listed_and_reads_its_settings(site):
+    site.client.keys.put(f"config/{site.service}/limit", "50")
+    (site.directory / "orders.py").write_text(site.recipe("orders.py", 'ip="127.0.0.1"'))
+    with python_module(site.directory, site.variables, "uvicorn", f"--port={site.port}", "orders:app"):
+        until(site.listed)
+        assert httpx.get(f"http://127.0.0.1:{site.port}/limit", timeout=60, trust_env=False).json() == 50
+
+
+def test_the_tests_of_the_application_with_a_shared_client_pass(tmp_path):
+    for name in ("orders.py", "test_orders.py"):
+        (tmp_path / name).write_text(RECIPES[name])
+    command = [sys.executable, "-m", "pytest", "-p", "artemis.client.pytest_plugin"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=150, check=False)
+    assert (done.returncode, "2 passed" in done.stdout) == (0, True), done.stdout + done.stderr
+
+
 def test_every_recipe_is_tested():
-    assert set(RECIPES) == {"gunicorn.conf.py", "application.py", "tasks.py"}
+    assert set(RECIPES) == {"gunicorn.conf.py", "application.py", "orders.py", "test_orders.py", "tasks.py"}

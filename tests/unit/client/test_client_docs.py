@@ -19,7 +19,6 @@ BLOCK = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 OUTPUTS = {
     "docs/client.md": [
-        "",
         "['http://127.0.0.1:8000/']\n",
         "http://10.0.0.7:8080/ 1 1 False\n",
         "http://10.0.0.7:8080/shop/api/7\n",
