@@ -12,12 +12,17 @@ function init(args)
    local lines, headers = io.lines(args[1]), {}
    for line in lines do
       if line == "" then break end
-      local name, value = line:match("^([^:]+): (.*)$")
-      headers[name] = value
+      headers[#headers + 1] = line .. "\r\n"
    end
    for line in lines do
       local method, path, body = line:match("^(%S+) (%S+) (.*)$")
-      local text = wrk.format(method, path, headers, method ~= "GET" and body or nil)
+      -- Not wrk.format, whose order of headers may differ from run to run. A real client keeps one order.
+      local text = method .. " " .. path .. " HTTP/1.1\r\nHost: " .. wrk.headers["Host"] .. "\r\n" .. table.concat(headers)
+      if method == "GET" then
+         text = text .. "\r\n"
+      else
+         text = text .. "Content-Length: " .. #body .. "\r\n\r\n" .. body
+      end
       if path:find("UNIQUE", 1, true) then
          text, after_unique[#encoded + 1] = text:match("^(.-)UNIQUE(.*)$")
       end
