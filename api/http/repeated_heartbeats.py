@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable
 from functools import partial
 from operator import attrgetter
+from typing import Final
 
 from msgspec.structs import replace
 from starlette.exceptions import HTTPException
@@ -21,8 +22,8 @@ from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, ResponseHeaders, header_lines
 from artemis.api.http.routing import ApiRoute
 from artemis.api.load.queue import ITEMS_PER_STEP, OVERDUE_S, Account
-from artemis.api.server.extensions import CONNECTION, PLANS
-from artemis.api.server.plans import REPEAT_IDLE_S_MIN, ConnectionPlans, Plan, WaitingConnection
+from artemis.api.server.extensions import CONNECTION
+from artemis.api.server.plans import Plan, WaitingConnection
 from artemis.api.service.context import Deadline
 from artemis.api.service.pacing import GROUP_INTERVAL_MS, max_delay_s
 from artemis.api.service.registration.batching import Batch
@@ -31,6 +32,10 @@ from artemis.api.service.registration.renewals import BATCH_LEASES_MAX, RenewedL
 from artemis.errors import ArtemisError
 from artemis.leases.evidence import Renewal
 from artemis.outcomes import Renewed
+
+PACED_IDLE_S_MIN: Final = 0.25
+"""A heartbeat after this much idle time is *paced*. A connection has only a few per second, so they skip the work
+queue (``load/queue.py``). The others are *back to back*, and may be a flood."""
 
 
 class RepeatedHeartbeat(Plan):
@@ -45,6 +50,7 @@ class RepeatedHeartbeat(Plan):
         "connection",
         "deadline",
         "first",
+        "is_paced",
         "is_renewable",
         "leases",
         "original",
@@ -75,6 +81,7 @@ class RepeatedHeartbeat(Plan):
         """The body of the response to a success."""
         self.connection: WaitingConnection | None = None
         """The connection that awaits the response. None while no repeat is pending."""
+        self.is_paced = True
         self.arrived_at = 0.0
         """When the waiting heartbeat arrived, on the clock of the event loop."""
         self.answered_at: float = request.scope[CONNECTION].loop.time()
@@ -87,7 +94,11 @@ class RepeatedHeartbeat(Plan):
         """The position of its first lease in the batch that it has joined."""
 
     def start(self, connection: WaitingConnection, now: float, idle_s: float) -> bool:
-        if idle_s < REPEAT_IDLE_S_MIN:
+        if self.connection is not None:
+            return False  # the same heartbeat is pending on another connection
+        self.is_paced = idle_s >= PACED_IDLE_S_MIN
+        account = connection.accounts["renewal"]
+        if not self.is_paced and (account.must_wait or account.queue.cpu_share.is_scarce):
             return False
         # Eureka's clients wait for long, and are never shed. Their backlog would delay each commit until sessions and
         # other clients with short timeouts fail, so the work queue has to hold them back.
@@ -137,17 +148,7 @@ class HeartbeatRepeater:
     ) -> RepeatedHeartbeat:
         """Make the plan of a heartbeat that has renewed ``leases``."""
         self._loop = request.scope[CONNECTION].loop
-        self._drop_former_plans(request.scope[PLANS], leases)
         return RepeatedHeartbeat(self, route, request, response, leases)
-
-    def _drop_former_plans(self, plans: ConnectionPlans, leases: RenewedLeases) -> None:
-        """Drop the plans that a heartbeat for ``leases`` replaces. Otherwise each change would leave one."""
-        exists = self._node.registry.with_lease_id
-        for plan in list(plans.by_request.values()):
-            if isinstance(plan, RepeatedHeartbeat):
-                ids = plan.leases.ids
-                if ids == leases.ids or not all(map(exists, ids)):
-                    plans.discard(plan.request)
 
     def wait(self, heartbeat: RepeatedHeartbeat, max_delay: float) -> None:
         """Queue a heartbeat for the next Raft proposal, which may be delayed by up to ``max_delay`` seconds.
@@ -160,6 +161,8 @@ class HeartbeatRepeater:
         self.unanswered[heartbeat] = None
         self._waiting.append(heartbeat)
         is_full = len(self._waiting) >= BATCH_LEASES_MAX
+        if not heartbeat.is_paced:  # it takes part in group commit, as in its handler
+            self._renewals.pacer.schedule(max_delay, heartbeat.deadline.timeout_ms, self._loop)
         self._renewals.pacer.defer(self._join, 0.0 if is_full else max_delay, self._loop)
 
     def _is_beyond_capacity(self, heartbeat: RepeatedHeartbeat) -> bool:
@@ -180,9 +183,14 @@ class HeartbeatRepeater:
         # A batch times out at the earliest deadline of its heartbeats. After a stall, an old heartbeat must not fail
         # the new ones, so they are grouped by their timeout and by how many thirds of it have passed.
         groups = defaultdict[tuple[Deadline, int], list[RepeatedHeartbeat]](list)
-        lacks_cpu = self._account.queue.cpu_share.is_scarce
+        queue = self._account.queue
+        lacks_cpu = queue.cpu_share.is_scarce
         for heartbeat in waiting:
-            if not self._admits(heartbeat):
+            began = queue.clock()
+            is_admitted = self._admits(heartbeat)
+            if not heartbeat.is_paced and heartbeat.connection is not None:  # so that a flood is soon throttled
+                queue.charge(heartbeat.connection.accounts["renewal"], began)
+            if not is_admitted:
                 heartbeat.take_connection().serve_repeat()
                 continue
             timeout_s = heartbeat.deadline.timeout_ms / 1000
@@ -263,8 +271,9 @@ class HeartbeatRepeater:
             return
         for heartbeat in heartbeats:
             if not all_renewed(outcome, heartbeat.first, len(heartbeat.leases.ids)):
-                heartbeat.original.scope[PLANS].is_counted = True
-                heartbeat.take_connection().serve_repeat()
+                connection = heartbeat.take_connection()
+                connection.plans.is_counted = True
+                connection.serve_repeat()
                 continue
             key = heartbeat.body
             if key not in responses:

@@ -19,7 +19,7 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, ReadBasis, ResponseHeaders, header_lines
 from artemis.api.http.routing import ApiRoute
-from artemis.api.server.extensions import CONNECTION, PLANS
+from artemis.api.server.extensions import CONNECTION
 from artemis.api.server.plans import Plan, WaitingConnection
 from artemis.api.service.access.guard import DENIALS
 from artemis.api.service.access.principal import Principal
@@ -42,7 +42,6 @@ class RepeatedRead(Plan):
 
     __slots__ = (
         "_repeater",
-        "arrived_at",
         "basis",
         "body",
         "checked_index",
@@ -83,12 +82,9 @@ class RepeatedRead(Plan):
         """The handler's headers before and after those of ``ReadBasis.status_headers``."""
         if basis.status_headers is not None:
             self.headers, _, self.later_headers = self.headers.partition(basis.status_headers(response.node_status))
-        self.arrived_at = 0.0
-        """When the latest repeat arrived, on the clock of the event loop."""
 
     def start(self, connection: WaitingConnection, now: float, idle_s: float) -> bool:
-        self.arrived_at = now
-        return self._repeater.start(self, connection)
+        return self._repeater.start(self, connection, now)
 
 
 class ReadRepeater:
@@ -106,8 +102,8 @@ class ReadRepeater:
         self._has_filters = deps.filters is not None
         self._headers = headers
         self._observe = observe
-        self._reads: list[tuple[RepeatedRead, WaitingConnection]] = []
-        """The reads for the next barrier, which has not begun yet."""
+        self._reads: list[tuple[RepeatedRead, WaitingConnection, float]] = []
+        """The reads for the next barrier, which has not begun yet, each with the event-loop time of its arrival."""
         self._barriers: set[asyncio.Task[None]] = set()
         self._barriers_paused_until = -inf
         self._loop: asyncio.AbstractEventLoop
@@ -151,30 +147,31 @@ class ReadRepeater:
         registry = self._node.registry
         return basis.version(), tuple(registry.imports.by_name), frozenset(registry.reserved.regions)
 
-    def start(self, read: RepeatedRead, connection: WaitingConnection) -> bool:
+    def start(self, read: RepeatedRead, connection: WaitingConnection, arrived_at: float) -> bool:
         """Respond to a stale read, or queue a linearizable one for the next barrier. False if it needs its handler."""
         if self.is_behind():
             return False
+        # Check the state before any wait too. Otherwise the first read after each change would wait twice.
+        is_unchanged = read.basis.content is None and read.checked_index == self._node.registry.applied_index
         if read.basis.options.consistency == "stale":
             account = connection.accounts[read.kind]
-            if account.must_wait:
+            if not account.must_wait:
+                began = account.queue.clock()
+                is_served = self._try_respond(read, connection, arrived_at)
+                account.queue.charge(account, began)
+                return is_served
+            if not is_unchanged and self._current_body(read) is None:
                 return False
-            began = account.queue.clock()
-            is_served = self._node.serving_status().ready and self._try_respond(read, connection)
-            account.queue.charge(account, began)
-            return is_served
-        if read.arrived_at < self._barriers_paused_until:
-            return False
-        # Check the state before the barrier too. Otherwise the first read after each change would wait for two.
-        is_unchanged = read.basis.content is None and read.checked_index == self._node.registry.applied_index
-        if not is_unchanged and self._current_body(read) is None:
+            connection.queue_repeat(account, partial(self._finish_read, read, connection, arrived_at))
+            return True
+        if arrived_at < self._barriers_paused_until or (not is_unchanged and self._current_body(read) is None):
             return False
         if not self._reads:
             # The task starts in the next event-loop iteration. It must not inherit the context of a request.
             task = self._loop.create_task(self._confirm_reads(), context=Context())
             self._barriers.add(task)
             task.add_done_callback(self._barriers.discard)
-        self._reads.append((read, connection))
+        self._reads.append((read, connection, arrived_at))
         return True
 
     async def _confirm_reads(self) -> None:
@@ -191,27 +188,28 @@ class ReadRepeater:
             await self._node.barrier(timeout_ms=BARRIER_MS)
         except ArtemisError:
             self._barriers_paused_until = self._loop.time() + BARRIER_PAUSE_S
-            for read, connection in reads:
-                read.original.scope[PLANS].waited_ms = int(1000 * (self._loop.time() - read.arrived_at))
+            for read, connection, arrived_at in reads:
+                connection.plans.waited_ms = int(1000 * (self._loop.time() - arrived_at))
                 connection.accounts[read.kind].run_or_queue(connection.serve_repeat)
             return
-        for read, connection in reads:
+        for read, connection, arrived_at in reads:
             account = connection.accounts[read.kind]
             if account.must_wait:
-                account.start_later(partial(self._finish_read, read, connection))
+                connection.queue_repeat(account, partial(self._finish_read, read, connection, arrived_at))
             else:  # as ``account.run``, whose call is too costly here
                 began = account.queue.clock()
-                self._finish_read(read, connection)
+                self._finish_read(read, connection, arrived_at)
                 account.queue.charge(account, began)
 
-    def _finish_read(self, read: RepeatedRead, connection: WaitingConnection) -> None:
-        if not self._try_respond(read, connection):
+    def _finish_read(self, read: RepeatedRead, connection: WaitingConnection, arrived_at: float) -> None:
+        if not self._try_respond(read, connection, arrived_at):
             connection.serve_repeat()
 
-    def _try_respond(self, read: RepeatedRead, connection: WaitingConnection) -> bool:
+    def _try_respond(self, read: RepeatedRead, connection: WaitingConnection, arrived_at: float) -> bool:
         """Respond from the current state. Returns False if the plan no longer applies."""
+        status = self._node.serving_status()
         found = self._current_body(read)
-        if found is None:
+        if found is None or (not status.ready and read.basis.options.consistency == "stale"):
             return False
         if read.principal is not None:
             try:
@@ -221,14 +219,13 @@ class ReadRepeater:
                 return False
         body, revision = found
         basis = read.basis
-        status = self._node.serving_status()
         head = self._headers.encode(status, revision, basis.options.consistency, read.media_type, len(body))
         head += read.headers
         if basis.status_headers is not None:
             head += basis.status_headers(status) + read.later_headers
         if basis.record is not None:
             basis.record()
-        self._observe(read.operation.name, "success", self._loop.time() - read.arrived_at)
+        self._observe(read.operation.name, "success", self._loop.time() - arrived_at)
         connection.answer_repeat(read.status_code, head, body)
         return True
 

@@ -1,7 +1,7 @@
-"""Makes the plans (``server/plans.py``) that serve *repeats*, the requests that their connection has sent before.
+"""Makes the plans (``server/plans.py``) that serve *repeats*, the requests that their client has sent before.
 
 Repeats are nearly all requests to a node, and the same bytes always decode to the same call. So after a success, the
-connection keeps a plan with what the handler has found out. ``repeated_heartbeats.py`` and ``repeated_reads.py`` serve
+server keeps a plan with what the handler has found out. ``repeated_heartbeats.py`` and ``repeated_reads.py`` serve
 the two kinds.
 
 No decision is reused. Each repeat is authorized, counted against its rate limit, charged to its client, and counted in
@@ -12,21 +12,24 @@ has changed, the repeat is passed to the normal handler, which responds.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from artemis.api.http.dependencies import Dependencies
-from artemis.api.http.repeated_heartbeats import HeartbeatRepeater
+from artemis.api.http.repeated_heartbeats import HeartbeatRepeater, RepeatedHeartbeat
 from artemis.api.http.repeated_reads import ReadRepeater
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, ResponseHeaders
 from artemis.api.http.routing import ApiRoute
-from artemis.api.server.extensions import PLANS
-from artemis.api.server.plans import ConnectionPlans, Plan
+from artemis.api.server.extensions import CONNECTION, PLANS
+from artemis.api.server.plans import ConnectionPlans, Plan, PlanSize
 from artemis.api.service.access.principal import Principal
 
-_PLAN_BYTES: Final = 4_500
+_PLAN_BYTES: Final = 2_400
+_READ_BYTES: Final = 1_000
+_HEAD_BYTES: Final = 2_100
 _FIELD_BYTES: Final = 250
-"""Estimated memory of a plan, and of each header or parameter of its request, without their text."""
+"""Estimated memory, without text: any plan, what a read adds, a parsed head, and each header or parameter."""
 
 
 class Repeater:
@@ -50,7 +53,7 @@ class Repeater:
     def remember(
         self, route: ApiRoute, request: ApiRequest, response: ApiResponse, principal: Principal | None
     ) -> None:
-        """Store a plan for the request on its connection, if its repeats can gain from one.
+        """Store a plan for the request, if its repeats can gain from one.
 
         ``principal``: the caller as it was identified before the handler ran.
         """
@@ -58,31 +61,51 @@ class Repeater:
         if plans is None:
             return
         if response.stream is not None:
-            plans.clear()  # a watch keeps the connection for good, so the lookups before it do not come again
-        if response.basis is None and route.operation.kind != "renewal":
+            plans.close()  # a watch keeps the connection for good, so the lookups before it do not come again
+        basis = response.basis
+        is_renewal = route.operation.kind == "renewal"
+        if basis is None and not is_renewal:
             return
         if not plans.request or request.summary.is_from_browser:  # browsers need the CORS middleware
             return
-        if plans.skips_request():
+        # Renewals prefer their connection's table, so that a fleet leaves the shared one to proxies and pools.
+        tables = (plans.own, plans.shared) if is_renewal else plans.tables_for_read()
+        if not tables:
             return
-        size = _size_of(request, plans.request)
-        plan: Plan
+
+        make: Callable[[], Plan]
+        rest_bytes = _PLAN_BYTES + len(plans.origin) + len(plans.request)
         if response.renewed is not None and not response.raw_headers:
-            plan = self.heartbeats.plan(route, request, response, response.renewed)
-            request.detach()
-        elif response.basis is not None and self.reads.may_plan(route, response, response.basis, principal):
-            plan = read = self.reads.plan(route, request, response, response.basis)
-            size += 2 * len(read.body)  # a version may be as large as the body that it describes
-            request.detach()
-        elif not request.summary.length and plans.request not in plans.by_request:
-            plan = Plan()
+            former = plans.find(plans.request)
+            if isinstance(former, RepeatedHeartbeat) and former.leases == response.renewed:
+                return  # the plan is still right, and a busy process should not make it again and again
+            make = partial(self.heartbeats.plan, route, request, response, response.renewed)
+        elif basis is not None and self.reads.may_plan(route, response, basis, principal):
+            make = partial(self.reads.plan, route, request, response, basis)
+            rest_bytes += _READ_BYTES + 2 * request.summary.length
+            if basis.content is None:
+                rest_bytes += 2 * len(response.body)  # a version may be as large as the body that it describes
+        elif not request.summary.length and plans.find(plans.request) is None:
+            make = Plan
         else:
             return
-        plans.put(plan, size)
+        size = PlanSize(_head_bytes(request, plans.request), rest_bytes)
+        now = request.scope[CONNECTION].loop.time()
+        if (table := plans.make_room(tables, sum(size), now, is_renewal=is_renewal)) is None:
+            return
+        plan = make()
+        plan.request = plans.request
+        plan.head = plans.head
+        plan.header_list = request.scope["headers"]
+        plan.is_renewal = is_renewal
+        plan.size = size
+        plan.used_at = now
+        table.add((plans.origin, plans.request), plan)
+        request.detach()
 
 
-def _size_of(request: ApiRequest, sent: bytes) -> int:
-    """Estimate the memory of a plan without a read's body. It holds the request as ``sent``, parsed, and decoded."""
+def _head_bytes(request: ApiRequest, sent: bytes) -> int:
+    """Estimate the memory of the head of the request ``sent``, parsed and decoded."""
     query: bytes = request.scope["query_string"]
     fields = len(request.scope["headers"]) + query.count(b"&") + query.count(b",") + query.count(b"%")
-    return _PLAN_BYTES + _FIELD_BYTES * fields + 3 * len(sent) + 3 * len(query)
+    return _HEAD_BYTES + _FIELD_BYTES * fields + 2 * (len(sent) - request.summary.length) + 3 * len(query)

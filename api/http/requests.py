@@ -21,6 +21,7 @@ from artemis.api.http.errors import bad_request, too_large
 from artemis.api.http.json_bounds import VALUES_PER_ITEM, BoundedJson, bounded
 from artemis.api.http.origins import BROWSER_HEADERS
 from artemis.api.load.limits import ResourceLimits
+from artemis.api.server.extensions import CONNECTION, PLANS
 from artemis.api.server.header_cache import CachedHeaders
 from artemis.api.service.access.guard import Grant
 from artemis.api.service.access.principal import Principal
@@ -183,8 +184,10 @@ class ApiRequest(Request):
         return self.scope.get(PRINCIPAL)
 
     def detach(self) -> None:
-        """Drop the reference to the server's state of this request, before the request is kept beyond its response."""
+        """Drop the references to the connection, before the request is kept beyond its response."""
         self._receive = empty_receive
+        self.scope = dict(self.scope)
+        del self.scope[CONNECTION], self.scope[PLANS]
 
     def not_acceptable(self) -> HTTPException:
         """HTTP 406 for a client that does not accept JSON."""

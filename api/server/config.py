@@ -11,7 +11,7 @@ from artemis.api.load.limits import ResourceLimits
 from artemis.api.load.queue import Accounts, Kind
 from artemis.api.server.connection_limiter import ALWAYS_SERVED, ConnectionLimiter, Peer
 from artemis.api.server.header_cache import ParsedHeaderCache
-from artemis.api.server.plans import PlanMemory
+from artemis.api.server.plans import SHARED_BYTES_MAX, PlanTable
 from artemis.api.server.request_age import RequestAgeTracker
 
 
@@ -42,8 +42,12 @@ class ServerConfig(uvicorn.Config):
     header_cache: ParsedHeaderCache
 
     @cached_property
-    def plan_memory(self) -> PlanMemory:
-        return PlanMemory()
+    def shared_plans(self) -> PlanTable:
+        return PlanTable(SHARED_BYTES_MAX)
+
+    @cached_property
+    def seen_reads(self) -> set[int]:
+        return set()
 
     def accounts_at(self, peer: Peer) -> Accounts:
         """The work queue's accounts, one per scheduling class, to which the work for the client ``peer`` is charged."""

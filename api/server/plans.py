@@ -1,51 +1,46 @@
-"""What a connection remembers of its requests, so that it can serve them again without parser and handler.
+"""What a process remembers of requests, so that it can serve them again without parser and handler.
 
-A *repeat* is a request whose bytes equal those of an earlier request on the same connection. The application prepares a
-*plan* for it while it handles the earlier one (``http/repeats.py``). Plans never cross connections, because a client's
-address and certificate decide who it is, as well as the bytes that it sends.
+A *repeat* is a request whose bytes equal those of an earlier request from the same *origin*. The origin is everything
+else that a handler can learn about a request: the client's address and certificate names, and the listener. The
+application prepares a *plan* while it handles the earlier request (``http/repeats.py``).
 
-The plans of a process take at most ``SHARED_BYTES_MAX``, plus ``OWN_BYTES_MAX`` for each connection.
+Each connection has a small table of plans, and all connections share a large one, in which each finds only the plans of
+its origin. A full table evicts no plan that is in use, so no client can displace the plans of another, and a client
+with more requests than room keeps the plans that it has.
 """
 
 from __future__ import annotations
 
-from typing import Final, Protocol
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Final, NamedTuple, Protocol
 
-from artemis.api.load.queue import Accounts
+from artemis.api.load.queue import Account, Accounts
 from artemis.api.server.header_cache import ParsedHead
 
-REPEAT_IDLE_S_MIN: Final = 0.25
-"""Minimum idle time before a heartbeat is served from its plan.
-
-Such heartbeats never wait in the fair scheduler (``load/queue.py``), so a connection may have only a few per second.
-"""
 OWN_BYTES_MAX: Final = 16 * 1024
-"""Room that a connection has whatever the others use: enough for a heartbeat and a poll."""
-SHARED_BYTES_MAX: Final = 32 * 1024 * 1024
-"""Further room for all connections together."""
-CONNECTION_BYTES_MAX: Final = 1024 * 1024
-"""The most that one connection may use: about 150 plans."""
-SKIPS_AFTER_EVICTION: Final = 30
-"""How many further requests get no plan after one plan has displaced another.
+"""The table of one connection: enough for a heartbeat and a poll."""
+SHARED_BYTES_MAX: Final = 31 * 1024 * 1024
+SEEN_MAX: Final = 16_384
+"""How many reads are remembered by their hash. They take 1 MiB."""
+FIRST_READS: Final = 2
+"""So many reads of a connection get a plan at once, for an application's polls. Later ones must come twice, because
+many never do, and a plan costs a third of a lookup."""
+IN_USE_S: Final = 60.0
+"""A plan is in use for this long after its latest request: twice the interval of Eureka's heartbeats and polls."""
 
-A proxy's connection may cycle through more requests than it has room for. If each got a plan, each plan would be
-evicted before its first use, and making it costs a third of a lookup. The pause keeps most plans for long enough to be
-used, and still lets them follow a change of the requests.
-"""
-EVICTIONS_PER_REVIEW: Final = 10
-HITS_PER_REVIEW_MIN: Final = EVICTIONS_PER_REVIEW * SKIPS_AFTER_EVICTION // 2
-"""During that many evictions and their pauses, plans must serve about a third of the requests."""
-SKIPS_AFTER_REVIEW: Final = 5_000
-"""A connection with too few hits loses its plans, and gets none for this many requests.
-
-Plans that are rarely used cost more than they save. The pause is long, because each new try makes a full set of them.
-"""
+Key = tuple[str, bytes]
+"""An origin and a request."""
 
 
 class WaitingConnection(Protocol):
-    """A connection that awaits the response to a repeat. Exactly one of these methods must be called, once."""
+    """A connection that awaits the response to a repeat. Call ``answer_``, ``shed_`` or ``serve_repeat``, once."""
 
     accounts: Accounts
+    plans: ConnectionPlans
+
+    def queue_repeat(self, account: Account, step: Callable[[], None]) -> None:
+        """Queue the ``step`` that responds. It is withdrawn if the connection is lost."""
 
     def answer_repeat(self, status: int, head: bytes, body: bytes) -> None:
         """Send the response. ``head``: header lines, each ended by CRLF, including content-length."""
@@ -57,16 +52,30 @@ class WaitingConnection(Protocol):
         """Drop the plan, and pass the request to the application like any other."""
 
 
-class Plan:
-    """How to serve the repeats of one request. This base class saves only the parser."""
+class PlanSize(NamedTuple):
+    """The estimated bytes of a plan's parsed head, which other plans may share, and of the rest."""
 
-    __slots__ = ("head", "request", "size")
+    head: int
+    rest: int
+
+
+class Plan:
+    """How to serve the repeats of one request. This base class saves only the parser.
+
+    A plan may serve many connections and outlive them, so it refers to none. The ``Repeater`` sets the fields.
+    """
+
+    __slots__ = ("head", "header_list", "is_renewal", "request", "size", "used_at")
 
     request: bytes
     head: ParsedHead | None
     """None if the head is too long to be cached."""
-    size: int
-    """The estimated memory of the plan. ``ConnectionPlans.put`` sets all three fields."""
+    header_list: object
+    """The ``headers`` of the request's scope. Requests with the same cached head have the same object."""
+    is_renewal: bool
+    size: PlanSize
+    used_at: float
+    """When its request last arrived, on the clock of the event loop."""
 
     def start(self, connection: WaitingConnection, now: float, idle_s: float) -> bool:
         """Take over a repeat that arrived at event-loop time ``now``, after ``idle_s`` of silence on the connection.
@@ -76,44 +85,53 @@ class Plan:
         return False
 
 
-class PlanMemory:
-    """The part of ``SHARED_BYTES_MAX`` that the connections of a server use."""
+class PlanTable(OrderedDict[Key, Plan]):
+    """Plans with a limit on their total size, in which each head counts once."""
 
-    used = 0
+    __slots__ = ("_head_users", "free_bytes")
+
+    def __init__(self, bytes_max: int) -> None:
+        super().__init__()
+        self.free_bytes = bytes_max
+        self._head_users: dict[int, int] = {}
+
+    def make_room(self, size: int, now: float) -> bool:
+        """Evict unused plans until ``size`` bytes are free. Stops at a plan in use, and starts after it next time."""
+        while self.free_bytes < size and self:
+            key = next(iter(self))
+            if now - self[key].used_at < IN_USE_S:
+                self.move_to_end(key)
+                return False
+            self.discard(key)
+        return self.free_bytes >= size
+
+    def add(self, key: Key, plan: Plan) -> None:
+        self[key] = plan
+        users = self._head_users.get(id(plan.header_list), 0)
+        self._head_users[id(plan.header_list)] = users + 1
+        self.free_bytes -= plan.size.rest if users else sum(plan.size)
+
+    def discard(self, key: Key) -> None:
+        if (plan := self.pop(key, None)) is not None:
+            if users := self._head_users.pop(id(plan.header_list)) - 1:
+                self._head_users[id(plan.header_list)] = users
+            self.free_bytes += plan.size.rest if users else sum(plan.size)
 
 
 class ConnectionPlans:
-    """The plans of one connection, and what the application needs to know about its latest request."""
+    """The plans that a connection can use, and what the application needs to know about its latest request."""
 
-    __slots__ = (
-        "_evictions",
-        "_memory",
-        "_size",
-        "_skips",
-        "by_request",
-        "head",
-        "hits",
-        "idle_s",
-        "is_counted",
-        "is_first",
-        "request",
-        "waited_ms",
-    )
-
-    def __init__(self, memory: PlanMemory) -> None:
-        self._memory = memory
-        self._size = 0
-        self._skips = 0
-        self._evictions = 0
-        self.hits = 0
-        """How many repeats were passed to their plans since the current review began."""
-        self.by_request: dict[bytes, Plan] = {}
-        """The oldest first."""
+    def __init__(self, shared: PlanTable, seen: set[int]) -> None:
+        """``seen``: the hashes of the keys of recent reads, which all connections share too."""
+        self.own = PlanTable(OWN_BYTES_MAX)
+        self.shared = shared
+        self._seen = seen
+        self._new_reads = 0
+        self.origin = ""
+        """Empty, which matches no plan, until the first request, and on a refused connection."""
         self.request = b""
         """The bytes of the latest request if it can have a plan: it is small, and came in a single read."""
         self.head: ParsedHead | None = None
-        self.is_first = False
-        """Whether it is the first request of the connection."""
         self.idle_s = 0.0
         """How long the connection was idle before it."""
         self.is_counted = False
@@ -121,67 +139,44 @@ class ConnectionPlans:
         self.waited_ms = 0
         """How long this repeat has waited for a barrier in vain, which counts against the timeout of its handler."""
 
-    def begin(self, request: bytes, head: ParsedHead | None = None, *, is_first: bool = False) -> None:
+    def find(self, request: bytes) -> Plan | None:
+        key = self.origin, request
+        return self.own.get(key) or self.shared.get(key)
+
+    def begin(self, request: bytes, head: ParsedHead | None = None) -> None:
         """Record that another request is going to its handler."""
         self.request = request
         self.head = head
-        self.is_first = is_first
 
-    def skips_request(self) -> bool:
-        """Whether the latest request is to get no plan, because of a recent eviction. Ask once for each request."""
-        if not self._skips:
-            return False
-        self._skips -= 1
-        return True
+    def tables_for_read(self) -> tuple[PlanTable, ...]:
+        """The tables that may take a plan for the latest request, which is a read, in the order of preference."""
+        key = self.origin, self.request
+        if key in self.own:
+            return self.own, self.shared
+        digest = hash(key)
+        if digest in self._seen or key in self.shared:
+            return self.shared, self.own
+        if len(self._seen) >= SEEN_MAX:
+            self._seen.clear()
+        self._seen.add(digest)
+        self._new_reads += 1
+        return (self.own,) if self._new_reads <= FIRST_READS else ()
 
-    def put(self, plan: Plan, size: int) -> None:
-        """Keep ``plan``, which takes ``size`` bytes, for the latest request. Older plans make room if necessary."""
+    def make_room(self, tables: tuple[PlanTable, ...], size: int, now: float, *, is_renewal: bool) -> PlanTable | None:
+        """Drop the plan of the latest request, and return the first of ``tables`` that has room for a new one."""
         self.discard(self.request)
-        shared_room = SHARED_BYTES_MAX - self._memory.used + _shared_part(self._size)
-        size_max = min(CONNECTION_BYTES_MAX, OWN_BYTES_MAX + shared_room)
-        if size > size_max:
-            return
-        if self._size + size > size_max and not self._passes_review():
-            self.clear()
-            self._skips = SKIPS_AFTER_REVIEW
-            return
-        while self._size + size > size_max:
-            self.discard(next(iter(self.by_request)))
-            self._skips = SKIPS_AFTER_EVICTION
-        plan.request = self.request
-        plan.head = self.head
-        plan.size = size
-        self.by_request[self.request] = plan
-        self._resize(self._size + size)
+        # A renewal displaces the connection's own reads, which may be shared when they come again.
+        if is_renewal and self.own.free_bytes < size:
+            for key in [key for key, plan in self.own.items() if not plan.is_renewal]:
+                self.own.discard(key)
+        return next((table for table in tables if table.make_room(size, now)), None)
 
     def discard(self, request: bytes) -> None:
         """Drop the plan of ``request``, if there is one."""
-        if (plan := self.by_request.pop(request, None)) is not None:
-            self._resize(self._size - plan.size)
+        self.own.discard((self.origin, request))
+        self.shared.discard((self.origin, request))
 
-    def clear(self) -> None:
-        """Drop all plans, which refer back to this object. A handler that is still running cannot add one."""
+    def close(self) -> None:
+        """Drop the connection's own plans. A handler that is still running cannot add one."""
         self.begin(b"")
-        self.by_request.clear()
-        self._resize(0)
-
-    def _passes_review(self) -> bool:
-        """Count an eviction, and return False if it ends a review during which the plans were used too rarely.
-
-        A review begins with an eviction, because no connection has many hits while it first fills its room.
-        """
-        if self._evictions == 0:
-            self.hits = 0
-        self._evictions += 1
-        if self._evictions <= EVICTIONS_PER_REVIEW:
-            return True
-        self._evictions = 0
-        return self.hits >= HITS_PER_REVIEW_MIN
-
-    def _resize(self, size: int) -> None:
-        self._memory.used += _shared_part(size) - _shared_part(self._size)
-        self._size = size
-
-
-def _shared_part(size: int) -> int:
-    return max(0, size - OWN_BYTES_MAX)
+        self.own = PlanTable(OWN_BYTES_MAX)

@@ -95,7 +95,7 @@ class CallContext(Struct):
     A heartbeat is delayed for batching by at most a tenth of this time, so back-to-back requests are not slowed down.
     """
     may_repeat: bool = False
-    """Whether the connection can cache this heartbeat, and serve identical requests without running the handler."""
+    """Whether the server can cache this heartbeat, and serve identical requests without running the handler."""
     describe: Callable[[], Mapping[str, object]] = dict
     """Returns the details of the call for the audit log. Batch writes set it before they propose, so it is also
     available when they raise."""

@@ -92,7 +92,7 @@ class Pacer:
         self._in_flight: set[asyncio.Task[None]] = set()
 
     def schedule(self, max_delay: float, timeout_ms: int, loop: asyncio.AbstractEventLoop) -> None:
-        """Record that a heartbeat waits in its handler."""
+        """Record that a heartbeat waits in its handler, or is a repeat that was sent back to back."""
         self._count += 1
         self._max_delay = min(self._max_delay, max_delay)
         self._hold_until = min(self._hold_until, loop.time() + min(COMMIT_WAIT_S_MAX, timeout_ms / 1000 / 10))

@@ -12,6 +12,7 @@ from artemis.api.node.app import create_app
 from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.server.request_age import RequestAgeTracker
+from artemis.api.service.pacing import DELAY_S_MAX
 from tests.support.http import NOW_MS
 from tests.support.loopback import LoopbackCluster
 from tests.support.replica import instance, register
@@ -60,12 +61,24 @@ class Server:
     async def commit(self, command):
         await self.node.propose(command, timeout_ms=1_000)
 
-    async def connect(self, request, *names, ttl_ms=20_000):
+    def open(self, transport=None):
+        connection = HttpProtocol(config=self.config, server_state=ServerState(), app_state={})
+        connection.connection_made(transport or ToldTransport())
+        self.connections.append(connection)
+        return connection
+
+    async def is_served_from_plan(self, connection, request, idle_s=0.0):
+        """Send ``request``, and return whether it got its response without the handler."""
+        cycle = connection.cycle
+        if not await self.send(connection, request, idle_s):
+            await asyncio.sleep(DELAY_S_MAX)
+        assert connection.transport.written
+        return connection.cycle is cycle
+
+    async def connect(self, request, *names, ttl_ms=20_000, transport=None):
         """Register instances, and return a connection on which ``request`` has already been served once."""
         await self.commit(register(*(instance("orders", name) for name in names), ttl_ms=ttl_ms))
-        connection = HttpProtocol(config=self.config, server_state=ServerState(), app_state={})
-        connection.connection_made(ToldTransport())
-        self.connections.append(connection)
+        connection = self.open(transport)
         await self.send(connection, request)
         connection.transport.written = b""
         return connection

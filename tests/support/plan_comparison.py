@@ -48,7 +48,7 @@ class Connection(HttpProtocol):
         return self.transport.written
 
     def has_read_plan(self, request):
-        return isinstance(self._plans.by_request.get(request), RepeatedRead)
+        return isinstance(self.plans.find(request), RepeatedRead)
 
 
 @cache
@@ -97,13 +97,16 @@ def encode(method, target, headers, body):
 
 
 class PlanComparison:
-    """Compares the responses on connections that stay open with those on new ones, which have no plans.
+    """Compares the responses on connections that stay open with those on new ones, whose first request always reaches
+    its handler.
 
     All calls of ``run`` must use the same event loop.
     """
 
     def __init__(self, app, reads):
         self._config = config_of(app)
+        self._reference_config = config_of(app)
+        """That of another server, whose requests do not renew the plans under test."""
         self._reads = reads
         self._connections = {}
         self.planned = set()
@@ -120,7 +123,7 @@ class PlanComparison:
                     await self._compare(self._connections[secret, encoding], request, read, caller)
 
     async def _compare(self, connection, request, read, caller):
-        new = Connection(self._config)
+        new = Connection(self._reference_config)
         handled = await new.send(request)
         new.connection_lost(None)
         cycle = connection.cycle

@@ -13,8 +13,8 @@ PEER = ("127.0.0.1", 40_000)
 class ToldTransport(asyncio.Transport):
     """Records all writes and never reports a lost connection, like a client that neither reads nor disconnects."""
 
-    def __init__(self, peer: tuple[str, int] = PEER) -> None:
-        super().__init__({"sockname": ("127.0.0.1", 80), "peername": peer})
+    def __init__(self, peer: tuple[str, int] = PEER, **info: object) -> None:
+        super().__init__({"sockname": ("127.0.0.1", 80), "peername": peer, **info})
         self.written = b""
         self.unread = 0
         self.closing = False

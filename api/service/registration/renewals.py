@@ -72,7 +72,7 @@ class RenewalBatcher:
         """Renew the leases of instances.
 
         ``idle_s``: how long the client's connection was idle, which limits the delay for batching. ``may_repeat``: fill
-        in ``RenewalResult.leases``, so that the connection can cache the heartbeat.
+        in ``RenewalResult.leases``, so that the server can cache the heartbeat.
 
         Renewals have no request id. Renewing twice is harmless, but a cached outcome would acknowledge a renewal that
         did not extend the lease.

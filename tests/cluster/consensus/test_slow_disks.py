@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from artemis.api.server.plans import REPEAT_IDLE_S_MIN
+from artemis.api.http.repeated_heartbeats import PACED_IDLE_S_MIN
 from benchmarks.registry_load import Artemis
 from benchmarks.slow_disk import INSTANCES, measure, slow_fsync
 from jepsen_lite.cluster import READY_S, Cluster
@@ -70,7 +70,7 @@ async def test_default_timeouts_follow_slow_disks_on_open_connections(tmp_path: 
 
             async def send_heartbeats(node: str) -> None:
                 for _ in range(2):
-                    await asyncio.sleep(2 * REPEAT_IDLE_S_MIN)  # only an idle connection takes the shortcut
+                    await asyncio.sleep(2 * PACED_IDLE_S_MIN)  # so that it takes the shortcut on a busy node too
                     succeeded(await calls.heartbeat(node, "orders", ["a"]))
 
             succeeded(await calls.register("n1", "orders", ["a"]))

@@ -42,6 +42,8 @@ async def story(cluster):
 
     token = {"id": "reader", "right": "read", "read_keys": ["config/"]}
     secret = orjson.loads(await write("POST", "/api/tokens/create", orjson.dumps(token)))["token"]
+    # Each node gets a pool of connections, which share their plans if one process serves them.
+    readers += [Connection(HOST, cluster.addresses[node].http_port, tls=cluster.tls) for node in cluster.ids[1:] * 2]
     for reader in readers:
         reader.credentials = {"x-consul-token": secret}
 
@@ -57,6 +59,8 @@ async def story(cluster):
         await write("PUT", KEY, b"%d" % number)
         for reader in readers * 3:
             assert (await read(reader)).body == b"%d" % number
+    readers[-1].credentials = {"x-consul-token": "another secret"}
+    assert (await read(readers[-1])).status in (401, 403)
     await write("POST", "/api/tokens/delete", orjson.dumps({"id": "reader"}))
     for reader in readers:
         assert (await read(reader)).status in (401, 403)

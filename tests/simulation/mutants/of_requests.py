@@ -11,6 +11,7 @@ import pytest
 
 from artemis.api.http.repeated_heartbeats import HeartbeatRepeater, RepeatedHeartbeat
 from artemis.api.http.repeated_reads import ReadRepeater
+from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.service.context import Deadline
 from artemis.consensus.dispatch import MessageDispatcher
 from artemis.consensus.engine import Engine
@@ -249,6 +250,24 @@ def repeat_a_read_without_a_barrier(patch: pytest.MonkeyPatch) -> None:
 )
 def join_a_barrier_that_has_begun(patch: pytest.MonkeyPatch) -> None:
     rewrite(patch, ReadRepeater._confirm_reads, "self._reads = []", "self._loop.call_later(1, reads.clear)")
+
+
+SHARED = "unit/api/http/test_shared_plans.py::test_"
+
+
+@mutant(
+    "P3",
+    "http_protocol.HttpProtocol.on_message_begin",
+    Named(SHARED + "a_plan_serves_no_connection_with_other_certificate_names"),
+)
+def share_plans_among_certificates(patch: pytest.MonkeyPatch) -> None:
+    guarded = HttpProtocol.on_message_begin
+
+    def with_one_origin(self: HttpProtocol) -> None:
+        guarded(self)
+        self.plans.origin = "anybody"
+
+    patch.setattr(HttpProtocol, "on_message_begin", with_one_origin)
 
 
 @mutant("P3", "repeated_reads.ReadRepeater._current_body", LOST_PERMISSION)

@@ -1,4 +1,4 @@
-"""A heartbeat that its connection has sent before skips the handler, unnoticed. Time is virtual."""
+"""A heartbeat that its client has sent before skips the handler, unnoticed. Time is virtual."""
 
 import asyncio
 import re
@@ -12,7 +12,7 @@ from artemis.access.issuers import Issuer, PutIssuer
 from artemis.access.tokens import ExtendedToken, PutExtendedToken, PutToken, Token
 from artemis.api.common.access.jwks import parse_jwks
 from artemis.api.config.settings import AccessSettings
-from artemis.api.load.queue import ITEMS_PER_STEP, ITERATION_S, Account
+from artemis.api.load.queue import ITEMS_PER_STEP, ITERATION_S, Account, WorkQueue
 from artemis.api.service.access.authenticator import digest_of
 from artemis.api.service.pacing import BEAT_MS, DELAY_S_MAX, GROUP_INTERVAL_MS, LEAD_MS
 from artemis.model import key_of
@@ -209,6 +209,41 @@ async def test_a_waiting_heartbeat_gets_its_response(event, is_registered):
     first, *later = connection.transport.written.split(b"HTTP/1.1 200")[1:]
     assert (b"data-not-found" not in first, len(later)) == (is_registered, event == "pipelined request")
     assert connection.transport.is_closing() == (event in ("half-close", "shutdown"))
+    await server.close()
+
+
+@virtual
+async def test_back_to_back_heartbeats_share_commits_and_are_charged_for_their_checks():
+    server, names = Server(), [f"i{number}" for number in range(10)]
+    connections = [await server.connect(heartbeat(name), name) for name in names]
+    await asyncio.gather(*(server.send(each, heartbeat(name)) for name, each in zip(names, connections, strict=True)))
+    cycles = [connection.cycle for connection in connections]
+    server.node.delay_ms = 100
+    server.node.proposed.clear()
+    with patch.object(WorkQueue, "charge", autospec=True) as charge:
+        for name, connection in zip(names, connections, strict=True):
+            connection.transport.written = b""
+            connection.data_received(heartbeat(name))
+            await asyncio.sleep(0.001)
+        await asyncio.sleep(0.3)
+    assert [responses(connection) for connection in connections] == [1] * len(names)
+    assert [connection.cycle for connection in connections] == cycles
+    assert len(server.node.proposed) == 2  # the first at once, and those that have waited for its commit
+    assert [call.args[1].client for call in charge.call_args_list].count(connection.accounts.client) == 2 * len(names)
+    await server.close()
+
+
+@pytest.mark.parametrize("load", ["throttled", "scarce CPU"])
+@pytest.mark.parametrize("idle_s", [0.0, IDLE_S])
+@virtual
+async def test_under_load_only_paced_heartbeats_skip_the_work_queue(idle_s, load):
+    server = Server()
+    connection = await server.connect(heartbeat("a"), "a")
+    plan = connection.plans.find(heartbeat("a"))
+    server.config.resources.queue.cpu_share.is_scarce = load == "scarce CPU"
+    with patch.object(Account, "must_wait", load == "throttled"):
+        assert await server.is_served_from_plan(connection, heartbeat("a"), idle_s) == bool(idle_s)
+    assert connection.plans.find(heartbeat("a")) is plan
     await server.close()
 
 

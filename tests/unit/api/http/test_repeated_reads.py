@@ -1,8 +1,6 @@
-"""A read that its connection has sent before is served from a plan, with all checks of its handler. Time is virtual."""
+"""A read that its client has sent before is served from a plan, with all checks of its handler. Time is virtual."""
 
 import asyncio
-import itertools
-import tracemalloc
 from functools import partial
 from unittest.mock import patch
 
@@ -13,16 +11,16 @@ from artemis.access.tokens import DeleteToken, PutToken, Token
 from artemis.api.config.settings import AccessSettings
 from artemis.api.http import repeated_reads
 from artemis.api.load.queue import ITERATION_S, WorkQueue
-from artemis.api.server import http_protocol, plans
 from artemis.api.service.access.authenticator import digest_of
 from artemis.errors import Unavailable
-from tests.support.cycles import cyclic_garbage
 from tests.support.open_connections import IDLE_S, LOOKUP, Server, get, heartbeat, virtual
 from tests.support.plan_comparison import Connection
 from tests.support.replica import instance, register
+from tests.support.transports import ToldTransport
 
 BEARER = b"authorization: Bearer secret\r\n"
 TOKEN = Token("app", digest_of(b"secret"), "admin")
+OTHER = ("127.0.0.2", 40_000)
 POLL = get("/eureka/apps/delta", b"accept: application/json\r\n")
 
 
@@ -35,7 +33,8 @@ async def test_a_connection_cycles_through_its_requests_without_parser_and_handl
     server = Server(consul=True)
     connection = await server.connect(LOOKUP, "a")
     requests = [heartbeat("a"), LOOKUP, get("/eureka/apps"), *(get(f"/v1/kv/key{number}") for number in range(30))]
-    first = [await server.send(connection, request, idle_s=0.3) for request in requests]
+    for _ in range(2):
+        first = [await server.send(connection, request, idle_s=0.3) for request in requests]
     cycle = connection.cycle
     assert [await server.send(connection, request, idle_s=0.3) for request in requests] == first
     assert connection.cycle is cycle
@@ -103,23 +102,9 @@ async def test_a_repeat_is_refused_when_its_caller_has_lost_the_permission(event
 
 
 @virtual
-async def test_a_plan_serves_no_other_connection():
-    server = Server(access=AccessSettings(mode="enforce"))
-    await server.commit(PutToken(Token("app", b"", "read", used_at_ms=server.now_ms)))
-    with patch.object(http_protocol, "names_of", return_value={"app"}):
-        with_certificate = await server.connect(LOOKUP, "a")
-    without = await server.connect(LOOKUP)
-    cycle = with_certificate.cycle
-    assert shows(await server.send(with_certificate, LOOKUP), b"a")
-    assert with_certificate.cycle is cycle
-    assert (await server.send(without, LOOKUP)).startswith(b"HTTP/1.1 401")
-    await server.close()
-
-
-@virtual
 async def test_a_poll_gets_the_list_that_another_client_has_caused_to_be_built():
     server = Server()
-    first, second = await server.connect(POLL, "a"), await server.connect(POLL)
+    first, second = await server.connect(POLL, "a"), await server.connect(POLL, transport=ToldTransport(OTHER))
     await server.commit(register(instance("orders", "new")))
     cycle = second.cycle
     assert not shows(await server.send(second, POLL), b"new")  # the delta is cached for a second
@@ -175,12 +160,17 @@ async def test_a_repeat_is_charged_to_its_client(request_):
 async def test_a_repeated_read_waits_its_turn_on_a_busy_process(request_):
     server = Server()
     connection = await server.connect(request_, "a")
+    cycle, gone = connection.cycle, await server.connect(request_)
     loop, queue = asyncio.get_running_loop(), server.config.resources.queue
     with patch.object(loop, "call_soon", partial(loop.call_later, 1)):  # the next slice of the queue is that far away
         queue.spend(ITERATION_S)
     assert await server.send(connection, request_) == b""
+    await server.send(gone, request_)
+    server.connections.remove(gone)
+    gone.connection_lost(None)  # withdraws its step, because nothing limits those of closed connections
     await asyncio.sleep(1)
     assert connection.transport.written.startswith(b"HTTP/1.1 200")
+    assert (connection.cycle, gone.transport.written) == (cycle, b"")
     await server.close()
 
 
@@ -194,61 +184,6 @@ async def test_the_rest_of_a_refused_body_is_not_taken_for_a_repeat():
     await server.close()
 
 
-@virtual
-async def test_ever_new_requests_take_bounded_memory_and_leave_other_connections_their_own():
-    server = Server(consul=True)
-    with patch.object(plans, "SHARED_BYTES_MAX", 50_000):
-        scanner = await server.connect(LOOKUP, "a")
-        for number in range(30):
-            await server.send(scanner, get(f"/v1/kv/key{number}"))
-        assert 40_000 < server.config.plan_memory.used <= 50_000
-        assert sum(plan.size for plan in scanner._plans.by_request.values()) <= 50_000 + plans.OWN_BYTES_MAX
-        other = await server.connect(heartbeat("a"))
-        await server.send(other, POLL)
-        assert list(other._plans.by_request) == [heartbeat("a"), POLL]
-    await server.close()
-    assert server.config.plan_memory.used == 0
-
-
-async def served_from_plans(server, connection, requests):
-    served = 0
-    for request in requests:
-        cycle = connection.cycle
-        await server.send(connection, request)
-        served += connection.cycle is cycle
-    return served
-
-
-@pytest.mark.sample(1)
-@pytest.mark.parametrize(("count", "keeps_plans"), [(130, True), (220, True), (600, False)])
-@virtual
-async def test_a_full_connection_keeps_its_plans_only_if_they_serve_enough(count, keeps_plans):
-    server = Server(consul=True)
-    served = partial(served_from_plans, server, await server.connect(LOOKUP, "a"))
-    requests = [get(f"/v1/kv/key{number}") for number in range(count)]
-    # About 110 plans fit. The first round has no hit, whatever the number of requests.
-    with patch.object(plans, "CONNECTION_BYTES_MAX", 600_000), patch.object(plans, "SKIPS_AFTER_REVIEW", 1_000):
-        await served(itertools.islice(itertools.cycle(requests), 800))
-        assert (await served(requests) > 0) == keeps_plans
-        await served([get("/v1/kv/other")] * plans.SKIPS_AFTER_REVIEW)
-        assert await served([get("/v1/kv/other")]) == 1
-    await server.close()
-
-
-@pytest.mark.parametrize(("count", "served_min"), [(10, 10), (20, 5), (60, 5)])
-@virtual
-async def test_a_connection_with_more_requests_than_room_still_serves_some_and_follows_a_change(count, served_min):
-    server = Server(consul=True)
-    served = partial(served_from_plans, server, await server.connect(LOOKUP, "a"))
-    with patch.object(plans, "CONNECTION_BYTES_MAX", 70_000):  # about 13 plans
-        requests = [get(f"/v1/kv/key{number}") for number in range(count)]
-        await served(requests)
-        assert await served(requests) >= served_min
-        await served([get("/v1/kv/other")] * (plans.SKIPS_AFTER_EVICTION + 1))
-        assert await served([get("/v1/kv/other")]) == 1
-    await server.close()
-
-
 @pytest.mark.parametrize(
     "target",
     ["/api/discovery/service?serviceId=orders", "/api/keys/get?key=k", "/v1/kv/k", "/v1/health/service/orders"],
@@ -257,7 +192,7 @@ async def test_a_connection_with_more_requests_than_room_still_serves_some_and_f
 async def test_without_a_quorum_a_repeat_gets_its_response_as_soon_as_a_new_request(target):
     server, request = Server(consul=True), get(target)
     repeating, new = await server.connect(request, "a"), await server.connect(heartbeat("a"))
-    assert isinstance(repeating._plans.by_request[request], repeated_reads.RepeatedRead)
+    assert isinstance(repeating.plans.find(request), repeated_reads.RepeatedRead)
 
     async def barrier(*, timeout_ms, extension_ms_max=0):
         await asyncio.sleep(timeout_ms / 1000)
@@ -279,68 +214,7 @@ def test_a_console_page_gets_no_plan_from_the_reads_that_it_makes():
         for _ in range(2):
             response = await connection.send(request)
             assert (response[:12], b"<html" in response) == (b"HTTP/1.1 200", True)
-        assert not connection._plans.by_request
+        assert connection.plans.find(request) is None
         connection.connection_lost(None)
 
     asyncio.run(story())
-
-
-@virtual
-async def test_a_connection_keeps_no_plans_that_it_will_not_need_again():
-    server = Server()
-    connection = await server.connect(heartbeat("a"), "a", "b")
-    await server.send(connection, heartbeat("b"), IDLE_S)
-    for port in range(1, 4):
-        if port == 2:
-            await server.commit(register(instance("orders", "a"), ttl_ms=30_000))
-        await server.send(connection, heartbeat("a", port=port), IDLE_S)
-    await server.send(connection, LOOKUP)
-    assert list(connection._plans.by_request) == [heartbeat("b"), heartbeat("a", port=3), LOOKUP]
-    await server.send(
-        connection, get(f"/api/watch?since={server.node.registry.revision}&wait=1", b"x-artemis-stream: 10000\r\n")
-    )
-    assert connection._connection.is_streaming
-    assert not connection._plans.by_request
-    await server.close()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "target", ["/v1/kv/key?x=", "/v1/health/service/orders?tag=", "/eureka/apps?x=", "/api/keys/get?key="]
-)
-@virtual
-async def test_the_estimate_covers_the_memory_of_plans(target):
-    server = Server(consul=True)
-    connection = await server.connect(LOOKUP, "a")
-    server.config.header_cache._entries.resize(0)  # so that plans share nothing with it
-    tracemalloc.start()
-    try:
-        for number in range(50):
-            await server.send(connection, get(f"{target}{number}", b"user-agent: test\r\naccept: */*\r\n"))
-        assert len(connection._plans.by_request) > 50
-        estimate = sum(plan.size for plan in connection._plans.by_request.values())
-        before, _ = tracemalloc.get_traced_memory()
-        connection._plans.clear()
-        after, _ = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert before - after <= estimate
-    await server.close()
-
-
-@pytest.mark.parametrize("is_waiting", [False, True])
-@virtual
-async def test_plans_are_freed_with_their_connection(is_waiting):
-    server = Server(consul=True)
-    requests = [get("/v1/kv/key"), get("/v1/health/service/orders"), POLL, heartbeat("a"), LOOKUP]
-    with cyclic_garbage() as garbage:
-        connection = await server.connect(LOOKUP, "a")
-        for request in requests * 2:
-            await server.send(connection, request, idle_s=0.3)
-        if is_waiting:
-            connection.data_received(LOOKUP)
-        connection.transport.close()
-        await server.close()
-        server.connections.clear()
-        del connection
-        assert not garbage()
