@@ -14,12 +14,13 @@ from artemis.api.service.discovery.routing import RoutingTable
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.counts import ServiceCounter
 from artemis.api.service.reports.inventory import InventoryQuery, paginate_sorted
+from artemis.api.service.reports.machine_index import MachineIndex, MachineIndexCache
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, MEDIUM_BATCH_SIZE, Slicer, chunks, slices, total_weight
 from artemis.api.service.sorting import Cursor, health_rank
 from artemis.catalog.machines import machine_of
 from artemis.catalog.part import Catalog, machine_bucket
 from artemis.catalog.services import ServiceView
-from artemis.model import Instance, Record, canonical
+from artemis.model import Instance, InstanceKey, Record, canonical
 from artemis.registry import Registry
 from artemis.traffic.model import Target
 
@@ -52,34 +53,78 @@ class MachineCounts(Struct):
 
 
 async def list_machines(
-    node: ReplicatedRegistry, counter: ServiceCounter, query: InventoryQuery
+    node: ReplicatedRegistry, counter: ServiceCounter, indexes: MachineIndexCache, query: InventoryQuery
 ) -> tuple[list[MachineCounts], Cursor | None]:
     """One page of the machines whose address or name contains ``query.text``, and the cursor of the next page.
 
     A machine without instances is listed while it is pulled out, except for a client that may read only some services.
     The caller must first wait for its read consistency.
     """
+    if query.unhealthy_only:
+        addresses = await _addresses_with_problems(node, counter, query.scope)
+        services = await _records_at(node.registry, addresses, query.scope)
+        page, following = await _page_of(await _count_machines(node.registry, services, query.scope), query)
+    elif query.after and query.sort is None:  # a list that fits into one page is not worth an index
+        page, following = await _later_page(node, await indexes.current(), query)
+    else:
+        views = await readable(query.scope, node.registry.frozen_services())
+        services = ((view, view.all_records) for view in views)
+        page, following = await _page_of(await _count_machines(node.registry, services, query.scope), query)
+    async for some in slices(page, HEAVY_BATCH_SIZE):
+        for machine in some:
+            machine.pulled_out_zones = _pulled_out_zones(node.registry, machine) or UNSET
+    return page, following
 
+
+async def _page_of(machines: list[MachineCounts], query: InventoryQuery) -> tuple[list[MachineCounts], Cursor | None]:
     def cursor_of(row: MachineCounts) -> Cursor | None:
         if not _matches(row, query):
             return None
         ids = row.ip, row.region_id
         return ids if query.sort is None else (query.sort.key(_value(row, query.sort.column)), *ids)
 
-    if query.unhealthy_only:
-        addresses = await _addresses_with_problems(node, counter, query.scope)
-        services = await _records_at(node.registry, addresses, query.scope)
-    else:
-        views = await readable(query.scope, node.registry.frozen_services())
-        services = ((view, view.all_records) for view in views)
-    # In the order of addresses, the machines of earlier pages need no counts.
-    first_ip = query.after[0] if query.after and query.sort is None else ""
-    machines = await _count_machines(node.registry, services, first_ip, query.scope)
-    page, following = await paginate_sorted([machines], cursor_of, query)
-    async for some in slices(page, HEAVY_BATCH_SIZE):
-        for machine in some:
-            machine.pulled_out_zones = _pulled_out_zones(node.registry, machine) or UNSET
-    return page, following
+    return await paginate_sorted([machines], cursor_of, query)
+
+
+async def _later_page(
+    node: ReplicatedRegistry, index: MachineIndex, query: InventoryQuery
+) -> tuple[list[MachineCounts], Cursor | None]:
+    """A page in the order of addresses. Counts only the machines that follow the cursor, until the page is full."""
+    first = query.after[0]  # this address may have a machine in a further region
+    count = query.limit + 1
+    while True:
+        later = index.addresses.with_prefix("", first, count)
+        is_complete = len(later) < count
+        services = await _indexed_records(node.registry, index, [first, *later], query.scope)
+        machines = await _count_machines(node.registry, services, query.scope)
+        if not is_complete:  # drop the pulled-out machines beyond these addresses, whose instances were not counted
+            machines = [machine for machine in machines if machine.ip <= later[-1]]
+        page, following = await _page_of(machines, query)
+        if following is not None or is_complete:
+            return page, following
+        count *= 4  # few of them match; with this growth, counting some again adds only a third
+
+
+async def _indexed_records(
+    registry: Registry, index: MachineIndex, addresses: Sequence[str], scope: ServiceScope | None
+) -> _ServiceRecords:
+    """As ``_records_at``, but from an index, which is faster for many addresses."""
+    found: dict[str, dict[tuple[InstanceKey, str], None]] = {}
+    slicer = Slicer()
+    for address in addresses:
+        for key in list(index.keys_at.get(address, ())):
+            found.setdefault(key.service_id, {})[key, address] = None
+            await slicer.spend()
+    service_ids = [each for each in filter(found.__contains__, registry.service_ids()) if may_read(scope, each)]
+
+    def services() -> Iterator[tuple[ServiceView, Sequence[Record]]]:
+        for service_id in service_ids:
+            if (view := registry.frozen_service(service_id)) is not None:
+                for some in chunks(list(found[service_id]), HEAVY_BATCH_SIZE):
+                    records = [(view.find(key), address) for key, address in some]
+                    yield view, [each for each, address in records if each and machine_of(each.instance) == address]
+
+    return services()
 
 
 def _pulled_out_zones(registry: Registry, machine: MachineCounts) -> list[str]:
@@ -131,9 +176,9 @@ async def _records_at(registry: Registry, addresses: set[str], scope: ServiceSco
 
 
 async def _count_machines(
-    registry: Registry, services: _ServiceRecords, first_ip: str, scope: ServiceScope | None
+    registry: Registry, services: _ServiceRecords, scope: ServiceScope | None
 ) -> list[MachineCounts]:
-    """Count own instances by machine, from the address ``first_ip`` on. Without a scope, add empty pulled-out ones."""
+    """Count own instances by machine. Without a scope, add empty pulled-out ones."""
     machines: dict[Cursor, MachineCounts] = {}
     async for targets in slices(list(registry.traffic.operations)):
         for target in targets:
@@ -149,7 +194,7 @@ async def _count_machines(
         for chunk in chunks(records, MEDIUM_BATCH_SIZE):
             for record in chunk:
                 instance = record.instance
-                if record.source == "own" and (ip := machine_of(instance)) and ip >= first_ip:
+                if record.source == "own" and (ip := machine_of(instance)):
                     machine = _row_of(machines, registry, ip, record.service_key.region_id)
                     _add(machine, view.service_id, instance, table.state(record, instance))
             await slicer.spend(total_weight(chunk))

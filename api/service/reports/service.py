@@ -21,6 +21,7 @@ from artemis.api.service.reports.counts import ServiceCounter
 from artemis.api.service.reports.diagnosis import Diagnosis, Finding
 from artemis.api.service.reports.filter_hints import filter_hints
 from artemis.api.service.reports.inventory import InventoryQuery
+from artemis.api.service.reports.machine_index import MachineIndexCache
 from artemis.api.service.reports.machines import MachineCounts, list_machines
 from artemis.api.service.reports.quotas import QuotaUsers
 from artemis.api.service.reports.region_findings import region_findings
@@ -68,6 +69,7 @@ class ReportService:
         history: StoredHistory,
     ) -> None:
         self._node = node
+        self._machine_indexes = MachineIndexCache(node)
         self._history = history
         self._router = router
         self._clock = clock
@@ -165,7 +167,7 @@ class ReportService:
 
     async def machines(self, query: InventoryQuery) -> tuple[list[MachineCounts], Cursor | None]:
         """One page of machines, and the cursor of the next."""
-        return await list_machines(self._node, self._counter, query)
+        return await list_machines(self._node, self._counter, self._machine_indexes, query)
 
     async def filter_hints(self, query: InventoryQuery, *, text_is_service: bool = False) -> list[str]:
         """Why a list is empty, if a filter matches nothing even by itself."""
