@@ -475,6 +475,9 @@ class Writer:
         post("locks/acquire", name=f"primary/{elected}", session=gone, instance=key(elected, "a"))
         post("locks/detach", name=f"primary/{elected}", session=gone)
         post("sessions/close", id=gone)
+        if self.node.installation.has_flag("lock", "--hold"):
+            # A lock that is really on hold would show another remaining time in each read.
+            post("locks/hold", name=f"{service}/held", session=gone, hold_ms=DAY_MS)
         for verb in "enable", "disable", "enable", "move":
             post(f"primaries/{verb}", service_id=elected)
         prefixes = {"read_keys": [""], "write_keys": [service], "locks": [service]}

@@ -126,7 +126,7 @@ class LockService:
             raise InvalidInput("name", "must not elect a primary, because the service would have none during the hold")
         await wait_for_log_format(self._node, call.deadline)
         if self._node.registry.log_format < HoldLock.since_format:
-            raise StateConflict("a lock cannot be put on hold until the upgrade of the cluster is finalized")
+            raise StateConflict("requires a finalized upgrade: all members on this release, without upgrade_hold")
         return await self._change_claim(call, command, dry_run=dry_run)
 
     async def _change_claim(

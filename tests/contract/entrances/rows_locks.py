@@ -4,6 +4,7 @@ from unittest.mock import patch
 from uuid import UUID
 
 from artemis.api.service.coordination import sessions
+from artemis.commands import LOG_FORMAT
 from artemis.coordination.commands import Acquire, OpenSession
 from tests.support.entrances import Form, Post, Row
 
@@ -22,6 +23,12 @@ def held(site):
     two_sessions(site)
     site.post("locks/acquire", **CLAIM)
     site.post("locks/acquire", name="job", session="second")
+
+
+def held_after_the_upgrade(site):
+    held(site)
+    site.cluster.log_format = LOG_FORMAT
+    site.cluster.advance(0)
 
 
 def two_instances(site):
@@ -127,7 +134,7 @@ ROWS = [
     ),
     Row(
         name="hold of a lock",
-        given=held,
+        given=held_after_the_upgrade,
         http=Post("locks/hold", {**CLAIM, "hold_ms": 60_000}),
         then=lambda site: (holders(site), session_names(site)),
         expected=([("first", "held")], ["second"]),
