@@ -17,6 +17,7 @@ EXAMPLE = re.compile(r"^ *(?:\$ )?((?:artemis|curl) (?:.*\\\n)*.*)$", re.MULTILI
 LEFT_OUT = {
     "is a synopsis": r"\[OPTIONS\]",
     "calls no node": r"^artemis (completion|config (check|print)|convert-config|recover|snapshot restore|tls) ",
+    "writes into /etc": r"^artemis monitoring ",
     "needs further members": r"^artemis (leader move|member (?!list))",
     "needs another server": r"^artemis (bridge|issuer add|region import) |\$OLD|\$URL|^curl (?!.*127\.0\.0\.1:8\d)",
     "needs a listener for xDS": r"^artemis xds-bootstrap",
@@ -35,6 +36,7 @@ ADAPTATIONS = {
     r"(?<= -- ).*": "echo ran",  # stands for the user's program
     r"(?<=^artemis run orders) --port": " --ip 127.0.0.1 --port",
     r" --check (tcp|http)": "",  # a verdict would arrive at another moment in each run
+    r"(?<=--include-pulled-out) --metadata \S+": "",
     r"\$INSTANCE": "billing-1",
 }
 NEEDS_A_SHELL = re.compile(r"^curl |[|<>$]| -- ")

@@ -97,6 +97,7 @@ SCRIPT = """
 0 debug debug.tar.gz
 0 config print
 1 xds-bootstrap
+0 monitoring alerts
 0 config reload
 0 region export us --service orders* > us.invitation
 0 region list

@@ -26,7 +26,7 @@ INDEPENDENT_OF_SIZE = {
     "region export, region unexport, region import, region remove": "changes one link",
     "failover set, failover unset": "changes one policy",
     "tls init, tls issue, tls revoke, config check, config print, config reload": "uses no data of the registry",
-    "member install, convert-config, xds-bootstrap, completion": "uses no data of the registry",
+    "member install, convert-config, xds-bootstrap, monitoring, completion": "uses no data of the registry",
     "bridge": "tests/cluster/bridge/test_bridge_*.py move more than its batches hold",
 }
 

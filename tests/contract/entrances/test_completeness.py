@@ -20,7 +20,7 @@ READING_COMMANDS = """
 """
 COMMANDS_ON_FILES = """
     member install, snapshot inspect, snapshot restore, recover, tls init, tls issue, tls revoke, config check,
-    config print, convert-config, xds-bootstrap, completion
+    config print, convert-config, xds-bootstrap, monitoring, completion
 """
 LONG_RUNNING_COMMANDS = "run, lock, bridge"
 """They write through the Python client, for as long as a program or a migration runs."""

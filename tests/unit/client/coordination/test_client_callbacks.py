@@ -64,15 +64,16 @@ def test_work_that_a_slow_on_elected_starts_after_its_term_is_stopped_too(runnin
     assert events == ["starting", "stopped", "started", "stopped"]
 
 
-def test_prompt_callbacks_run_once_and_in_the_same_thread(running):
+def test_prompt_callbacks_run_once_and_in_the_same_thread(running, monkeypatch):
+    monkeypatch.setattr(campaigns, "DEPOSE_DELAY_S_MAX", WAIT_S)
     threads = []
 
     def note():
         threads.append(threading.current_thread())
 
     with running.client() as client:
-        campaign = client.campaign(client.register(INSTANCE), on_elected=note, on_deposed=note)
-        until(lambda: threads and not campaign._runners)
+        campaign = client.campaign(client.register(INSTANCE), on_elected=note, on_deposed=note, ttl_ms=600_000)
+        until(lambda: threads)
         campaign.resign()
     assert threads == [threads[0]] * 2
 
