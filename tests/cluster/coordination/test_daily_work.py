@@ -14,6 +14,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from artemis.api.common.coordination.limits import PAGE_ROWS_MAX
 from artemis.client import ArtemisClient, AsyncArtemisClient, Put
 from jepsen_lite.cluster import Cluster, free_ports
 from jepsen_lite.waiting import until, until_async
@@ -198,6 +199,20 @@ def test_run_gives_a_registered_program_its_keys(cluster, shell, service, is_pri
         refused, lines = start()
         assert (refused.wait(60), lines()) == (2, [])
         assert "must not set PATH" in refused.errors()
+
+
+def test_a_program_gets_more_keys_than_one_page_holds(cluster, shell):
+    url = shell.variables["ARTEMIS_SERVERS"] = cluster.addresses["n1"].url
+    count = PAGE_ROWS_MAX + 100
+    with ArtemisClient([url]) as client:
+        for first in range(0, count, 100):
+            client.keys.transaction([Put(f"many/key/{number}", str(number)) for number in range(first, first + 100)])
+    script = "env | grep -c ^KEY_; ls files/key | wc -l"
+    assert (
+        shell.run(f"artemis kv exec --keys-env many/ --keys-dir many/=files -- sh -c '{script}'").split()
+        == [str(count)] * 2
+    )
+    assert len(shell.run("artemis kv list many/ --values").splitlines()) == 1 + count
 
 
 def test_the_command_of_a_watch_is_retried_and_not_run_for_a_rebuilt_cluster(cluster, shell):

@@ -27,6 +27,8 @@ INDEPENDENT_OF_SIZE = {
     "failover set, failover unset": "changes one policy",
     "tls init, tls issue, tls revoke, config check, config print, config reload": "uses no data of the registry",
     "member install, convert-config, xds-bootstrap, monitoring, completion": "uses no data of the registry",
+    "context add, context use, context list, context remove": "uses no data of the registry",
+    "kv exec": "reads like kv export; tests/cluster/coordination/test_daily_work.py exceeds a page",
     "bridge": "tests/cluster/bridge/test_bridge_*.py move more than its batches hold",
 }
 
