@@ -18,6 +18,8 @@ LEFT_OUT = {
     "is a synopsis": r"\[OPTIONS\]",
     "calls no node": r"^artemis (completion|config (check|print)|convert-config|recover|snapshot restore|tls) ",
     "writes into /etc": r"^artemis monitoring ",
+    "changes or needs the user's contexts": r"^artemis context | --context ",
+    "needs the keys and the script of its page": r"^artemis kv exec ",
     "needs further members": r"^artemis (leader move|member (?!list))",
     "needs another server": r"^artemis (bridge|issuer add|region import) |\$OLD|\$URL|^curl (?!.*127\.0\.0\.1:8\d)",
     "needs a listener for xDS": r"^artemis xds-bootstrap",

@@ -55,6 +55,7 @@ SCRIPT = """
 0 kv put config/limit 50
 0 kv get config/limit
 0 kv list config/
+0 kv exec --keys-env config/ --keys-dir config/=settings -- true
 0 kv history config/
 0 kv export config/ > keys.json
 0 kv delete config/limit
@@ -98,6 +99,10 @@ SCRIPT = """
 0 config print
 1 xds-bootstrap
 0 monitoring alerts
+0 context add other --server 127.0.0.1:1 --cluster other
+0 context use other
+0 context list
+0 context remove other
 0 config reload
 0 region export us --service orders* > us.invitation
 0 region list
@@ -198,6 +203,7 @@ def test_with_only_the_extra_cli_every_command_works_or_says_what_to_install(whe
     with checked(Cluster(tmp_path / "cluster", size=1, arguments=settings)) as cluster:
         node = cluster.addresses["n1"].url
         environment = {"ARTEMIS_SERVERS": node, "ARTEMIS_TOKEN_FILE": str(cluster.data_dir("n1") / "admin-token")}
+        environment["XDG_CONFIG_HOME"] = str(tmp_path / "config")
         wrong = {}
         for line in SCRIPT.format(node=node, free=free).strip().splitlines():
             command, _, output = line[2:].partition(" > ")

@@ -15,12 +15,14 @@ FOREIGN_ROUTES = ("/api/management/", "/api/replication/")
 
 READING_COMMANDS = """
     status, services, instances, machines, find, describe, why, history, outages, lost, checks, checks list, watch,
-    wait, listeners, traffic, export, primary list, kv history, kv get, kv list, kv watch, kv exec, kv export, member list,
-    snapshot save, debug, token list, issuer list, whoami, team list, team show, region list, failover list, host list
+    wait, listeners, traffic, export, primary list, kv history, kv get, kv list, kv watch, kv exec, kv export,
+    member list, snapshot save, debug, token list, issuer list, whoami, team list, team show, region list,
+    failover list, host list
 """
 COMMANDS_ON_FILES = """
     member install, snapshot inspect, snapshot restore, recover, tls init, tls issue, tls revoke, config check,
-    context add, context use, context list, context remove, config print, convert-config, xds-bootstrap, monitoring, completion
+    context add, context use, context list, context remove, config print, convert-config, xds-bootstrap,
+    monitoring, completion
 """
 LONG_RUNNING_COMMANDS = "run, lock, bridge"
 """They write through the Python client, for as long as a program or a migration runs."""
