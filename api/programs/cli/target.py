@@ -57,6 +57,18 @@ def connection_variables() -> list[str]:
     return [name for name in (*CONNECTION_VARIABLES.values(), "ARTEMIS_TOKEN") if os.environ.get(name)]
 
 
+def program_environment() -> dict[str, str]:
+    """The environment of a program that the command starts. With ``--context``, it uses the same cluster and token."""
+    environment = dict(os.environ)
+    if (name := options().context) is not None:
+        for variable in connection_variables():
+            del environment[variable]
+        environment["ARTEMIS_CONTEXT"] = name
+        for field in given_flags() & CONNECTION_VARIABLES.keys() - {"server"}:
+            environment[CONNECTION_VARIABLES[field]] = os.path.abspath(getattr(options(), field))
+    return environment
+
+
 def _resolve() -> Target:
     from artemis.client.contexts import FILE_FIELDS, context_in_environment, read_contexts
 

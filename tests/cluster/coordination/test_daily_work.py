@@ -115,6 +115,12 @@ def test_two_contexts_and_a_script_that_knows_nothing_of_artemis(tmp_path, shell
             assert done.returncode != 0
             assert "but this is 'prod'" in done.stderr, command
 
+        (shell.directory / "set.toml").write_text('cluster = "prod"\n[[keys]]\nkey = "a"\nvalue = "1"\n')
+        assert "is for the cluster 'staging'" in shell.run("artemis apply -f set.toml --context moved", code=2)
+        nested = f"ARTEMIS_SERVERS={staging.urls[0]} artemis --context prod {{}} -- artemis whoami"
+        for wrapper in ("lock job", "run job --port 1 --primary"):
+            assert "(cluster prod)" in shell.run(nested.format(wrapper))
+
         text = (ROOT / "docs" / PAGE).read_text("utf-8")
         (shell.directory / "report.sh").write_text(text.partition("```sh\n")[2].partition("```")[0])
         (shell.directory / "report.sh").chmod(0o755)
@@ -126,6 +132,9 @@ def test_two_contexts_and_a_script_that_knows_nothing_of_artemis(tmp_path, shell
         shell.run(execute.replace("config/report/", "config/other/"), code=4)
         assert shell.run("artemis kv list --context prod").split() == ["KEY", "BYTES", "REVISION", "SESSION"]
         assert re.search(r"config/report/limit .* 50\n", shell.run("artemis kv list --values"))
+
+        with_token = "artemis kv exec --context staging --token-file report.token --keys-env config/report/"
+        assert shell.run(f"{with_token} -- artemis whoami").startswith("token report (cluster staging)")
 
         program, lines = shell.start(execute)
         until(lines, equals=["database 10.0.0.9, limit 50"])
@@ -212,6 +221,10 @@ def test_a_program_gets_more_keys_than_one_page_holds(cluster, shell):
         shell.run(f"artemis kv exec --keys-env many/ --keys-dir many/=files -- sh -c '{script}'").split()
         == [str(count)] * 2
     )
+    with ArtemisClient([url]) as client:
+        for number in range(os.sysconf("SC_ARG_MAX") // 100_000 + 1):
+            client.keys.put(f"large/{number}", "x" * 100_000)
+    assert "use --keys-dir" in shell.run("artemis kv exec --keys-env large/ -- true", code=2)
     assert len(shell.run("artemis kv list many/ --values").splitlines()) == 1 + count
 
 

@@ -35,6 +35,7 @@ from artemis.api.programs.cli.output import (
     warn,
 )
 from artemis.api.programs.cli.progress import DELAY_S, Progress, progress_bar
+from artemis.api.programs.cli.target import target
 from artemis.errors import ArtemisError
 
 ERRORS_SHOWN_MAX = 200
@@ -203,6 +204,9 @@ class Run:
         }
         request = replace(request, variables=variables, force=self._force)
         cluster = self._files.names.get("cluster")
+        # The header of the files replaces that of the context, which the node then cannot check.
+        if cluster is not None and (expected := target().cluster) not in (None, cluster.value):
+            fail_with([cluster.source.error("", f"the context {target().context!r} is for the cluster {expected!r}")])
         headers = {} if cluster is None else {"x-artemis-cluster": cluster.value}
         if request.dry_run and not self._request.dry_run:
             headers[WILL_APPLY_HEADER] = "true"

@@ -201,7 +201,7 @@ def list_keys(prefix: str, values: bool) -> None:
     rows = [(each["key"], each["size"], each["revision"], each["session"]) for each in result["entries"]]
     lines = list(table(("KEY", "BYTES", "REVISION", "SESSION"), *rows))
     if values:  # not a cell of the table, where one long value would pad every line
-        texts = ["VALUE", *(printable(as_text(base64.b64decode(each["value"]))) for each in result["entries"])]
+        texts = ["VALUE", *(printable(as_text(base64.b64decode(each["value"]))) or "-" for each in result["entries"])]
         width = max(map(len, lines))
         lines = [f"{line:{width}}  {text}" for line, text in zip(lines, texts, strict=True)]
     show(result, lines)

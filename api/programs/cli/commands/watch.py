@@ -16,6 +16,7 @@ from artemis.api.programs.cli.commands.completion import service_names
 from artemis.api.programs.cli.commands.services import address_of
 from artemis.api.programs.cli.options import CliCommand, not_blank, options, single_option
 from artemis.api.programs.cli.output import hint, printable, time_of
+from artemis.api.programs.cli.target import program_environment
 from artemis.common.backoff import ExponentialBackoff
 from artemis.errors import Unavailable
 from artemis.model import canonical
@@ -73,7 +74,8 @@ class WatchCommand:
     def run(self, objects: Sequence[JsonObject]) -> bool:
         """Run the command with one line of JSON for each object on its stdin. Returns whether it has succeeded."""
         text = "".join(f"{json.dumps(each, ensure_ascii=False)}\n" for each in objects)
-        if code := subprocess.run(self._command, shell=True, input=text.encode(), check=False).returncode:
+        done = subprocess.run(self._command, shell=True, input=text.encode(), env=program_environment(), check=False)
+        if code := done.returncode:
             hint(f"{self._command}: exited with code {code}")
             return False
         self._backoff.reset()

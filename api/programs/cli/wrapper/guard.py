@@ -16,6 +16,7 @@ from contextlib import ExitStack, suppress
 from typing import Self
 
 from artemis.api.programs.cli.output import CommandError, hint, warn
+from artemis.api.programs.cli.target import program_environment
 from artemis.api.programs.cli.wrapper import helpers, job_control, programs, watchdog
 from artemis.api.programs.cli.wrapper.relay import ENDING, STOPPING, SignalRelay
 from artemis.api.programs.cli.wrapper.watchdog import Process, ProcessTree
@@ -45,11 +46,11 @@ class GuardedProgram:
         signals: SignalRelay,
         *,
         with_marker: bool = False,
-        environment: Mapping[str, str] = os.environ,
+        environment: Mapping[str, str] | None = None,
     ) -> None:
         """With ``with_marker``, the program inherits the write end of a pipe, which ``is_marker_closed`` observes."""
         self._with_marker = with_marker
-        self._environment = environment
+        self._environment = environment or program_environment()
         self._marker: int | None = None
         self.lock_name = lock.name
         self._command = command

@@ -25,6 +25,7 @@ from typing import TypeVar
 
 import msgspec
 
+from artemis.api.config.addresses import DEFAULT_CLUSTER_NAME
 from artemis.api.programs.cli.output import EXIT_USAGE, CommandError
 from artemis.api.programs.cli.wrapper.key_variables import named_values
 from artemis.client import KeyEntry, KeyState
@@ -35,9 +36,23 @@ logger = logging.getLogger("artemis.client")  # the wrappers print this log with
 _NAME_ERRORS = (errno.EEXIST, errno.ENOTDIR, errno.EISDIR, errno.ENAMETOOLONG)
 
 
+class Source(msgspec.Struct):
+    """Tells a rebuilt cluster, whose last files a program may start from, from another cluster."""
+
+    name: str | None
+    """None if no node has told it."""
+    servers: list[str]
+
+    def is_same(self, other: Source) -> bool:
+        if {self.name, other.name}.isdisjoint({None, DEFAULT_CLUSTER_NAME}):
+            return self.name == other.name
+        has_same_name = self.name == other.name or None in (self.name, other.name)
+        return has_same_name and not set(self.servers).isdisjoint(other.servers)
+
+
 class _Origin(msgspec.Struct):
     prefix: str
-    cluster: str | None
+    source: Source
     cluster_id: str | None
     revision: int
 
@@ -52,12 +67,12 @@ OriginT = TypeVar("OriginT", bound=_Origin)
 class KeyDirectory:
     """The ``KeyStore`` of one ``--keys-dir``. Until ``start`` has returned, its methods raise ``CommandError``."""
 
-    def __init__(self, prefix: str, path: Path, cluster: str | None, on_change: Callable[[], None]) -> None:
-        """``cluster``: the name of the cluster, if it is known. ``on_change`` is called after each later change."""
+    def __init__(self, prefix: str, path: Path, source: Source, on_change: Callable[[], None]) -> None:
+        """``on_change`` is called after each later change."""
         self.prefix = prefix
         self._link = path
         self._versions = path.with_name(f".{path.name}.artemis")
-        self._cluster = cluster
+        self._source = source
         self._on_change = on_change
         self._stored: _Version | None = None
         self._values: dict[str, bytes] | None = None
@@ -75,10 +90,10 @@ class KeyDirectory:
     def load(self) -> StoredKeys | None:
         """Return the keys of the last files, unless they are of another prefix or cluster."""
         stored = self._read_current(_Version)
-        if stored is None:
+        if stored is None or not stored.source.is_same(self._source):
             return None
         self._stored = stored
-        self._cluster = self._cluster or stored.cluster
+        self._source = Source(self._source.name or stored.source.name, self._source.servers)
         return StoredKeys(KeyState(stored.revision, tuple(stored.entries)), stored.cluster_id, 0.0)
 
     def start(self) -> None:
@@ -94,7 +109,7 @@ class KeyDirectory:
 
     def save(self, entries: Iterable[KeyEntry], revision: int, cluster_id: str | None) -> None:
         """Bring the files up to date. After a failure they stay as they were, and the next call tries again."""
-        version = _Version(self.prefix, self._cluster, cluster_id, revision, list(entries))
+        version = _Version(self.prefix, self._source, cluster_id, revision, list(entries))
         if not self._has_started:
             with self._start_errors():
                 self._update(version)
@@ -173,8 +188,7 @@ class KeyDirectory:
             found = msgspec.json.decode((self._link.resolve().parent / "keys.json").read_bytes(), type=kind)
         except (OSError, ValueError):
             return None
-        is_same_cluster = None in (found.cluster, self._cluster) or found.cluster == self._cluster
-        return found if self._link.is_symlink() and found.prefix == self.prefix and is_same_cluster else None
+        return found if self._link.is_symlink() and found.prefix == self.prefix else None
 
     def _remove_old_versions(self) -> None:
         """This comes before the next write, and not after the last, because a program may still be reading one."""

@@ -8,11 +8,12 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from artemis.api.programs.cli.api_client import timeout_s
-from artemis.api.programs.cli.output import CommandError, to_command_error, warn
+from artemis.api.programs.cli.api_client import servers, timeout_s
+from artemis.api.programs.cli.output import EXIT_USAGE, CommandError, to_command_error, warn
 from artemis.api.programs.cli.permissions import cluster_name
+from artemis.api.programs.cli.target import program_environment
 from artemis.api.programs.cli.wrapper.flags import KeyOptions
-from artemis.api.programs.cli.wrapper.key_directory import KeyDirectory
+from artemis.api.programs.cli.wrapper.key_directory import KeyDirectory, Source
 from artemis.api.programs.cli.wrapper.key_variables import named_values, variables_of
 from artemis.client import ArtemisClient
 from artemis.client.base import coordinator_of
@@ -35,10 +36,15 @@ class ProgramSettings:
     def load(self) -> None:
         """Read all keys, and write the files. Raises ``CommandError`` if the program must not start."""
         deadline = time.monotonic() + timeout_s()
-        cluster = cluster_name() if self._options.directories else None
-        directories = [KeyDirectory(*each, cluster, self._has_changed.set) for each in self._options.directories]
+        source = Source(cluster_name() if self._options.directories else None, servers())
+        directories = [KeyDirectory(*each, source, self._has_changed.set) for each in self._options.directories]
         for prefix in self._options.variables:
             _retry(partial(self._read_variables, prefix), deadline)
+        size = sum(len(os.fsencode(f"{name}={value} ")) for name, value in self.environment().items())
+        if size > (size_max := os.sysconf("SC_ARG_MAX")):
+            raise CommandError(
+                f"the variables exceed this system's limit of {size_max:,} bytes; use --keys-dir", EXIT_USAGE
+            )
         for directory in directories:
             _retry(partial(self._follow, directory), deadline)
 
@@ -53,7 +59,7 @@ class ProgramSettings:
     def environment(self) -> dict[str, str]:
         """Return the environment of a program that starts now, and so needs no signal for earlier changes."""
         self._has_changed.clear()
-        environment = dict(os.environ)
+        environment = program_environment()
         for prefix in self._options.variables:
             environment.update(self._variables[prefix])
         return environment
@@ -83,10 +89,12 @@ class ProgramSettings:
 def _retry(read: Callable[[], None], deadline: float) -> None:
     """Repeat a read while no node responds. A single call gives up early if all connections are refused."""
     while True:
+        began = time.monotonic()
         try:
             return read()
         except ArtemisError as exc:
-            if not isinstance(exc, Unavailable) or time.monotonic() + RETRY_S >= deadline:
+            now = time.monotonic()
+            if not isinstance(exc, Unavailable) or now + RETRY_S + (now - began) >= deadline:
                 error = to_command_error(exc)
                 raise CommandError(
                     f"the program was not started: {error.message}", error.exit_code, error.code

@@ -1,5 +1,6 @@
 """How keys become the variables and the files of a program."""
 
+import itertools
 import os
 import re
 import stat
@@ -12,7 +13,7 @@ from hypothesis import strategies as st
 
 from artemis.api.programs.cli import tools
 from artemis.api.programs.cli.output import CommandError
-from artemis.api.programs.cli.wrapper.key_directory import KeyDirectory
+from artemis.api.programs.cli.wrapper.key_directory import KeyDirectory, Source
 from artemis.api.programs.cli.wrapper.key_variables import named_values, variables_of
 from artemis.client import KeyEntry
 
@@ -54,9 +55,11 @@ def files(link):
     return {str(each.relative_to(link)): each.read_bytes() for each in link.rglob("*") if each.is_file()}
 
 
-def started(link, keys=None, *, prefix="app/", cluster="prod", on_change=lambda: None, revision=1):
+def started(
+    link, keys=None, *, prefix="app/", cluster="prod", servers=("n1", "n2"), on_change=lambda: None, revision=1
+):
     """Start as the command does. Without ``keys``, no node responds."""
-    directory = KeyDirectory(prefix, link, cluster, on_change)
+    directory = KeyDirectory(prefix, link, Source(cluster, list(servers)), on_change)
     directory.load()
     if keys is not None:
         directory.save(entries(keys, prefix), revision, "id")
@@ -127,6 +130,17 @@ def test_an_outage_starts_only_from_the_files_of_the_same_prefix_and_cluster(tmp
     assert files(link) == {"a": b"1"}
     assert started(link, {}, revision=2).is_empty
     assert started(link).is_empty
+
+
+def test_without_a_name_only_the_servers_tell_clusters_apart(tmp_path):
+    names = ("prod", "staging", "artemis", None)
+    for number, (first, second, servers) in enumerate(itertools.product(names, names, (["n2", "n3"], ["m1"]))):
+        link = tmp_path / str(number)
+        started(link, {"a": b"1"}, cluster=first)
+        is_same = first == second in ("prod", "staging") or (
+            "n2" in servers and (first == second or not (first and second))
+        )
+        assert started(link, cluster=second, servers=servers).is_empty != is_same, (first, second, servers)
 
 
 def test_a_command_that_lags_does_not_undo_what_another_has_written(tmp_path):
