@@ -7,7 +7,7 @@ from urllib.parse import quote
 
 from benchmarks import polls
 from benchmarks.consul_load import GO_CLIENT, GZIP, KEY_PREFIX
-from benchmarks.registry_load import INSTANCES_PER_SERVICE, service_id
+from benchmarks.registry_load import INSTANCES_PER_SERVICE, new_lookup, service_id
 from benchmarks.systems import System
 from benchmarks.wrk import UNIQUE, Workload
 
@@ -39,6 +39,8 @@ def _with_unknown_service(system: System) -> list[str]:
 
 
 OPERATIONS: Mapping[str, Callable[[System], Workload]] = {
+    "miss: look up 10, linearizable": lambda system: new_lookup("linearizable", system.size),
+    "miss: look up 10, stale": lambda system: new_lookup("stale", system.size),
     "miss: Consul health by tag, no instances": lambda system: _health(system, f"tag={UNIQUE}", b"[]"),
     "miss: Consul health by filter, 10 instances": lambda system: _health(system, f"filter={MATCHES_ALL}", b'"Checks"'),
     "miss: Consul key that does not exist": lambda _: _consul([f"/v1/kv/{KEY_PREFIX}{UNIQUE}"], b"", status=404),

@@ -2,7 +2,8 @@
 
 Three nodes of each run side by side, and are filled with the same writes. Their leaders then get the same reads in
 turns, at the default consistency. The requests differ only in the port and in the token's secret, which each system
-generates. The CPU time is that of all three nodes, including the kernel's. Each ratio compares the medians of the runs.
+generates. The CPU time is that of all three nodes, including the kernel's. Each ratio is the median over the turns,
+with its range.
 
 ``--against`` adds three nodes of an earlier release.
 

@@ -51,7 +51,7 @@ def reads(size: int, waiters: int) -> list[Read]:
         Read("health of 10 instances, gzip", 0.25, health, INSTANCES_PER_SERVICE, gzip=True),
         Read(f"health of {LARGE_TAGGED} instances by tag, gzip", 0.1, [by_tag], LARGE_TAGGED, gzip=True),
         Read(woken, 0.4, health[:1], INSTANCES_PER_SERVICE, gzip=True, blocks=True),
-        Read("catalog of services", 0.6, ["/v1/catalog/services"], services + 2),  # with the large one and "consul"
+        Read("catalog of services", 0.3, ["/v1/catalog/services"], services + 2),  # with the large one and "consul"
         Read("one key", 0.75, _key_paths(), 1),
         Read(f"{KEYS} keys with recurse", 0.5, [f"/v1/kv/{KEY_PREFIX}?recurse"], KEYS),
     ]

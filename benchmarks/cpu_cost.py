@@ -28,6 +28,28 @@ class Cost(NamedTuple):
     """Mean size of a response on the wire."""
 
 
+class Ratio(NamedTuple):
+    """The ratios within pairs of samples, in which a change of the machine's speed cancels out."""
+
+    median: float
+    low: float
+    high: float
+
+    @classmethod
+    def of(cls, ours: Sequence[float], theirs: Sequence[float]) -> Ratio:
+        ratios = [one / other for one, other in zip(ours, theirs, strict=True)]
+        return cls(statistics.median(ratios), min(ratios), max(ratios))
+
+    @property
+    def is_noise(self) -> bool:
+        """Whether the range is wider than the figure itself, and than a tenth, so that it should not be published."""
+        return self.high - self.low > max(self.median, 0.1)
+
+    def __str__(self) -> str:
+        spread = "" if self.low == self.high else f" ({self.low:.2f} to {self.high:.2f})"
+        return f"{self.median:.2f}{spread}"
+
+
 class CostRow(msgspec.Struct, frozen=True, kw_only=True):
     """The CPU time of one kind of request in each run, and that of the baseline that it is compared with."""
 
@@ -36,14 +58,19 @@ class CostRow(msgspec.Struct, frozen=True, kw_only=True):
     baseline_cpu_us: list[float]
     response_bytes: int
     baseline_response_bytes: int
-    target: float
-    """The highest acceptable ratio."""
+    target: float | None
+    """The highest acceptable ratio, if there is one."""
     release_cpu_us: list[float] = []
     """The CPU time of ``CostReport.release`` in each run."""
 
     @classmethod
     def of(
-        cls, name: str, ours: Sequence[Cost], baseline: Sequence[Cost], target: float, release: Sequence[Cost] = ()
+        cls,
+        name: str,
+        ours: Sequence[Cost],
+        baseline: Sequence[Cost],
+        target: float | None,
+        release: Sequence[Cost] = (),
     ) -> CostRow:
         ratios = (f"{one.cpu_us / other.cpu_us:.2f}" for one, other in zip(ours, baseline, strict=True))
         print(f"{name}:", *ratios, file=sys.stderr, flush=True)
@@ -63,9 +90,12 @@ class CostRow(msgspec.Struct, frozen=True, kw_only=True):
         return statistics.median(self.cpu_us), statistics.median(self.baseline_cpu_us)
 
     @property
-    def ratio(self) -> float:
-        ours, baseline = self.medians
-        return ours / baseline
+    def ratio(self) -> Ratio:
+        return Ratio.of(self.cpu_us, self.baseline_cpu_us)
+
+    @property
+    def ratio_to_release(self) -> Ratio | None:
+        return Ratio.of(self.cpu_us, self.release_cpu_us) if self.release_cpu_us else None
 
 
 class CostReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,7 +112,7 @@ class CostReport(msgspec.Struct, frozen=True, kw_only=True):
     def table(self) -> str:
         columns = ["CPU µs per request", "Artemis", self.baseline, "ratio", "target", "response bytes"]
         if self.release is not None:
-            columns += [f"Artemis {self.release}", "its ratio"]
+            columns += [f"Artemis {self.release}", "its ratio", f"ratio to {self.release}"]
         lines = [
             textwrap.fill(f"{self.about}; {self.size:,} instances, {self.connections} connections", 120),
             "",
@@ -91,12 +121,16 @@ class CostReport(msgspec.Struct, frozen=True, kw_only=True):
         ]
         for row in self.rows:
             ours, baseline = row.medians
-            target = f"{row.target:g}{'' if row.ratio <= row.target else ', missed'}"
+            target = ""
+            if row.target is not None:
+                target = f"{row.target:g}{'' if row.ratio.median <= row.target else ', missed'}"
             sizes = f"{row.response_bytes:,} / {row.baseline_response_bytes:,}"
-            line = f"| {row.name} | {ours:,.0f} | {baseline:,.0f} | {row.ratio:.2f} | {target} | {sizes} |"
+            line = f"| {row.name} | {ours:,.0f} | {baseline:,.0f} | {row.ratio} | {target} | {sizes} |"
             if self.release is not None:
                 released = statistics.median(row.release_cpu_us)
-                line += f" {released:,.0f} | {released / baseline:.2f} |"
+                line += (
+                    f" {released:,.0f} | {Ratio.of(row.release_cpu_us, row.baseline_cpu_us)} | {row.ratio_to_release} |"
+                )
             lines.append(line)
         return "\n".join(lines)
 

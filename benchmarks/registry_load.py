@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 
 from benchmarks.systems import REGISTER, System
 from benchmarks.watch_sockets import Told, Watcher
-from benchmarks.wrk import Workload
+from benchmarks.wrk import UNIQUE, Workload
 from jepsen_lite import registry
 from jepsen_lite.cluster import node_command
 from jepsen_lite.registry import Consistency, instances_body, service_body
@@ -116,6 +117,13 @@ def lookup(level: Consistency, size: int) -> Workload:
         headers={"x-artemis-consistency": level},
         expects=SUCCESS,
     )
+
+
+def new_lookup(level: Consistency, size: int) -> Workload:
+    """Lookups that differ in an ignored field, so that none repeats an earlier one."""
+    repeated = lookup(level, size)
+    field = f'{{"serial":"{UNIQUE}",'.encode()
+    return replace(repeated, bodies=[field + body.removeprefix(b"{") for body in repeated.bodies])
 
 
 def heartbeat(size: int, batch: int) -> Workload:

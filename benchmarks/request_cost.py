@@ -3,7 +3,7 @@
 Two clusters of three nodes run side by side, one of each version. wrk sends the requests of ``peers`` to their leaders
 in turn, for a few seconds at most, so that both meet the same load on the machine. The CPU time is that of all three
 nodes, including the kernel's, and for writes including what the history does afterwards. Each ratio is the median
-over the pairs of samples.
+over the pairs of samples, and that of the CPU time has its range.
 
 ``--only miss`` measures the reads that a cache of responses can only slow down, because no query is sent twice.
 ``--only write`` measures writes of keys.
@@ -23,7 +23,7 @@ import msgspec
 
 from artemis.api.service.history.recorder import ROUND_INTERVAL_S
 from benchmarks import cache_misses, consul_load, key_writes, peers, wrk
-from benchmarks.cpu_cost import alternate, sample
+from benchmarks.cpu_cost import Ratio, alternate, sample
 from benchmarks.registry_load import Artemis
 from benchmarks.report import as_text, machine
 from benchmarks.scratch import RESULTS, scratch
@@ -49,7 +49,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
     connections: int
     earlier_cpu_us: float
     cpu_us: float
-    cpu_ratio: float
+    cpu_ratio: Ratio
     throughput_ratio: float
 
 
@@ -66,7 +66,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
             "|---|---|---|---|---|---|",
         ]
         for row in self.rows:
-            figures = f"{row.earlier_cpu_us:.1f} | {row.cpu_us:.1f} | {row.cpu_ratio:.2f} | {row.throughput_ratio:.2f}"
+            figures = f"{row.earlier_cpu_us:.1f} | {row.cpu_us:.1f} | {row.cpu_ratio} | {row.throughput_ratio:.2f}"
             lines.append(f"| {row.operation} | {row.connections} | {figures} |")
         return "\n".join(lines)
 
@@ -96,7 +96,7 @@ def compare(earlier: Artemis, ours: Artemis, operation: str, connections: int, r
         connections=connections,
         earlier_cpu_us=statistics.median(old.cpu_us for old, _ in pairs),
         cpu_us=statistics.median(new.cpu_us for _, new in pairs),
-        cpu_ratio=statistics.median(ratios),
+        cpu_ratio=Ratio.of([new.cpu_us for _, new in pairs], [old.cpu_us for old, _ in pairs]),
         throughput_ratio=statistics.median(new.per_second / old.per_second for old, new in pairs),
     )
 

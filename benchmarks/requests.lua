@@ -3,9 +3,14 @@
 -- wrk -s requests.lua URL -- FILE: one "name: value" header per line of FILE, an empty line, and one request per line:
 -- method, path and body. Requests are encoded once, so that the script costs less than the server it measures.
 --
--- The first UNIQUE in a request's path is replaced by a value that never repeats: a second argument, and a counter.
+-- The first UNIQUE in a request's path or body is replaced by a value that never repeats: a second argument, and a counter.
 
 local encoded, after_unique, position, sent, run = {}, {}, 0, 0, ""
+
+-- Always of the same length, because a body's length is in its head.
+local function unique()
+   return string.format("%s%09d", run, sent)
+end
 
 function init(args)
    run = args[2] or ""
@@ -21,9 +26,9 @@ function init(args)
       if method == "GET" then
          text = text .. "\r\n"
       else
-         text = text .. "Content-Length: " .. #body .. "\r\n\r\n" .. body
+         text = text .. "Content-Length: " .. #body:gsub("UNIQUE", unique(), 1) .. "\r\n\r\n" .. body
       end
-      if path:find("UNIQUE", 1, true) then
+      if text:find("UNIQUE", 1, true) then
          text, after_unique[#encoded + 1] = text:match("^(.-)UNIQUE(.*)$")
       end
       encoded[#encoded + 1] = text
@@ -34,7 +39,7 @@ function request()
    position = position % #encoded + 1
    if after_unique[position] then
       sent = sent + 1
-      return encoded[position] .. run .. sent .. after_unique[position]
+      return encoded[position] .. unique() .. after_unique[position]
    end
    return encoded[position]
 end

@@ -16,7 +16,7 @@ import msgspec
 SCRIPT = Path(__file__).with_name("requests.lua")
 MARK = "RESULT "
 UNIQUE = "UNIQUE"
-"""In a path, stands for a value that is different in every request of every sample."""
+"""In a path or a body, stands for a value that is different in every request of every sample."""
 
 
 class BenchmarkError(Exception):

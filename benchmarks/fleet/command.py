@@ -12,6 +12,7 @@ their share. ``--jwt`` gives each application a JWT of 1.1 kB, and measures afte
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import product
@@ -21,6 +22,7 @@ from statistics import median
 import click
 import msgspec
 
+from benchmarks.cpu_cost import Ratio
 from benchmarks.etcd import Etcd
 from benchmarks.fleet import brownout, scenarios
 from benchmarks.fleet.jwts import use_jwts
@@ -106,6 +108,7 @@ class FleetReport(msgspec.Struct, frozen=True, kw_only=True):
 @click.option("--members", type=click.IntRange(3, 7), default=3, show_default=True, help="Members of Artemis.")
 @click.option("--tls", is_flag=True, help="TLS and tokens for Artemis.")
 @click.option("--without-history", is_flag=True, help="Compare with nodes that record no history, instead of etcd.")
+@click.option("--without-beat", is_flag=True, help="Compare with nodes that have no beat, instead of etcd.")
 @click.option("--jwt", is_flag=True, help="With --tls: compare a JWT for each application with one shared secret.")
 @click.option(
     "--ttl",
@@ -148,6 +151,7 @@ def main(
     members: int,
     tls: bool,
     without_history: bool,
+    without_beat: bool,
     jwt: bool,
     cap: str | None,
     rates: tuple[int, ...],
@@ -168,7 +172,9 @@ def main(
         raise click.UsageError("--jwt needs --tls, and cannot be combined with --storm or --cap")
     limit = None if cap is None else _parse_cap(cap, kills_leader=seconds["failover"] > 0)
     systems = systems or (
-        ("artemis", "etcd") if Etcd.version() and not (against or jwt or without_history) else ("artemis",)
+        ("artemis", "etcd")
+        if Etcd.version() and not (against or jwt or without_history or without_beat)
+        else ("artemis",)
     )
     if lookups and (rates or cap or "etcd" in systems):
         raise click.UsageError("--lookups needs --against or --system artemis, and excludes --storm and --cap")
@@ -177,6 +183,8 @@ def main(
         names = {"jwt": "Artemis with JWTs", **names}
     if without_history:
         names["no-history"] = "Artemis without history"
+    if without_beat:
+        names["no-beat"] = "Artemis without the beat"
     if against is not None:
         names[against] = f"Artemis {against}"
     is_default = (client, workers, members, seconds["ttl"]) == ("python", 0, 3, TTL_S) and not (tls or rates or cap)
@@ -247,15 +255,17 @@ def _parse_cap(text: str, *, kills_leader: bool) -> brownout.Limit:
 
 @contextmanager
 def _cluster(system: str, directory: Path, workers: int, tls: bool, members: int = 3) -> Iterator[Cluster]:
-    """``system``: etcd; artemis, jwt or no-history for this version, or the number of a release."""
+    """``system``: etcd; artemis, jwt, no-history or no-beat for this version, or the number of a release."""
     if system == "etcd":
         cluster: Cluster = Etcd(directory, 0)
     else:
         arguments = ["--consul", f"--readers={workers}"]
         if system == "no-history":
             arguments.append("--history-bytes=0")
-        released = [str(each.install() / "artemis-node") for each in releases() if each.version == system]
-        cluster = Cluster(directory, size=members, command=released, arguments=arguments, secure=tls)
+        command = [str(each.install() / "artemis-node") for each in releases() if each.version == system]
+        if system == "no-beat":
+            command = [sys.executable, "-m", "benchmarks.beatless_node"]
+        cluster = Cluster(directory, size=members, command=command, arguments=arguments, secure=tls)
     with cluster:
         cluster.leader()
         yield cluster
@@ -294,8 +304,7 @@ def life_table(applications: int, lives: Mapping[str, Sequence[Life]]) -> str:
 
 
 def _median_ratio(first: Sequence[float], other: Sequence[float]) -> str:
-    ratios = [ours / theirs for ours, theirs in zip(first, other, strict=True) if theirs]
-    return f"{median(ratios):.2f}" if ratios else ""
+    return str(Ratio.of(first, other)) if all(other) else ""
 
 
 def _spread(runs: Sequence[Sequence[int]]) -> str:

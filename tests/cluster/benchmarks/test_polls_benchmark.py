@@ -14,4 +14,4 @@ def test_every_poll() -> None:
     options = ("--size", "20", "--connections", "2", "--runs", "1", "--seconds", "1")
     rows = figures_of("polls", *options, kind=CostReport).rows
     assert {row.name.partition(",")[0] for row in rows} == {"Traefik", "Envoy", "Prometheus"}
-    assert all(row.ratio > 0 for row in rows)
+    assert all(row.ratio.median > 0 for row in rows)

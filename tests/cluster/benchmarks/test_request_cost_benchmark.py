@@ -25,7 +25,7 @@ def test_one_operation_against_a_release() -> None:
     options = ("--against", "0.2.0", "--only", "heartbeat", "--connections", "2", "--rounds", "1", "--size", "100")
     (row,) = figures_of("request-cost", *options, kind=Report).rows
     assert (row.operation, row.connections) == ("heartbeat of one", 2)
-    assert row.cpu_ratio == pytest.approx(row.cpu_us / row.earlier_cpu_us)
+    assert row.cpu_ratio.median == pytest.approx(row.cpu_us / row.earlier_cpu_us)
     assert row.throughput_ratio > 0
 
 
