@@ -5,6 +5,7 @@ The state holds only a hash of each secret. Secrets are long and random, so a fa
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Literal, get_args
 from zlib import crc32
@@ -224,12 +225,29 @@ class _TokenLedger(Ledger):
 class Tokens:
     """An immutable set of tokens. Readers detect a change by the identity of the object."""
 
-    __slots__ = ("_by_id", "digest")
+    __slots__ = ("_by_id", "_digest")
 
     def __init__(self, tokens: Iterable[Token] = ()) -> None:
         """If several tokens have the same id, the last replaces the first and keeps its position."""
         self._by_id = {token.id: token for token in tokens}
-        self.digest = crc32(msgspec.msgpack.encode(list(self._by_id.values())))
+        self._digest: int | None = None
+
+    @property
+    def digest(self) -> int:
+        """Computed on first use, because each step of a transaction makes a set that nobody else sees."""
+        if self._digest is None:
+            self._digest = crc32(msgspec.msgpack.encode(list(self._by_id.values())))
+        return self._digest
+
+    def replaced(self, token_id: str, token: Token | None) -> Tokens:
+        """A copy in which this id has ``token``, at its former position if it has one. None removes the id."""
+        result = Tokens()
+        result._by_id = self._by_id.copy()
+        if token is None:
+            result._by_id.pop(token_id, None)
+        else:
+            result._by_id[token_id] = token
+        return result
 
     def __len__(self) -> int:
         return len(self._by_id)
@@ -264,6 +282,8 @@ class Access(Part):
         A secret is revoked once no token has it as its current one, even if the overlap of a rotation still admits it.
         """
         self._revoked_checksum = 0
+        self._holder_counts = Counter[bytes]()
+        """The number of tokens with each ``Token.digest``. Derived, and without zeros."""
 
     def execute(self, command: PutToken | DeleteToken | UseTokens, state: State) -> Configured | Refused:
         tokens = self.tokens
@@ -298,17 +318,26 @@ class Access(Part):
         if isinstance(step, PutToken):
             # Store the same class that loading a snapshot would produce, because the class affects the state digest.
             token = step.token.simplified() if isinstance(step, PutExtendedToken) else step.token
-            self.tokens = Tokens((*former, token))
+            self._replace(token.id, token)
             if state.log_format >= formats.KEY_GRANTS and _gains_keys(former.get(token.id), token):
                 self.key_grants[token.id] = state.revision
             self._note_secrets(former.get(token.id), token, state)
             _observe(former.get(token.id), token, state)
             return Stored(state.revision, len(self.tokens) == len(former))
-        self.tokens = Tokens(token for token in former if token.id != step.token_id)
+        self._replace(step.token_id, None)
         self.key_grants.pop(step.token_id, None)
         self._note_secrets(former.get(step.token_id), None, state)
         _observe(former.get(step.token_id), None, state)
         return Stored(state.revision, len(self.tokens) < len(former))
+
+    def _replace(self, token_id: str, token: Token | None) -> None:
+        if (former := self.tokens.get(token_id)) is not None:
+            self._holder_counts[former.digest] -= 1
+            if not self._holder_counts[former.digest]:
+                del self._holder_counts[former.digest]
+        if token is not None:
+            self._holder_counts[token.digest] += 1
+        self.tokens = self.tokens.replaced(token_id, token)
 
     def _note_secrets(self, former: Token | None, token: Token | None, state: State) -> None:
         """Update ``revoked`` after a token was stored or deleted."""
@@ -325,7 +354,7 @@ class Access(Part):
             if digest in current or digest in self.revoked:
                 continue
             # An apply that renames a token has already given its secret to the new one.
-            if all(each.digest != digest for each in self.tokens):
+            if digest not in self._holder_counts:
                 self._remember(digest)
 
     def _remember(self, digest: bytes) -> None:
@@ -357,6 +386,7 @@ class Access(Part):
 
     def restore(self, reader: SectionReader, state: State) -> None:
         self.tokens = Tokens(token.simplified() for token in reader.row(list[ExtendedToken]))
+        self._holder_counts = Counter(token.digest for token in self.tokens)
         if state.log_format >= formats.KEY_GRANTS:
             self.key_grants = reader.row(dict[str, int])
         if state.log_format >= formats.REVOKED_SECRETS:
