@@ -14,6 +14,7 @@ from typing import Literal
 import msgspec
 from msgspec import UNSET, Struct
 
+from artemis import formats
 from artemis.access.tokens import DeleteToken, PutToken
 from artemis.api.common.apply.definitions import SECTIONS, Definition, label_of
 from artemis.api.common.apply.messages import ApplyRequest, ApplyResult, Change, FieldChange, Problem
@@ -56,8 +57,10 @@ _OVERHEAD_BYTES = 1_024
 """An upper bound on the encoded size of a transaction without its operations."""
 _OBSOLETE_ORIGINS_MAX = 100
 """Most origins of deleted objects that one apply removes."""
-_TOKENS_PER_WORK = 20
+_TOKENS_PER_WORK = 1_000
 """Each write of a token copies the table of all tokens. Copying this many counts as one unit of work."""
+_TOKENS_PER_WORK_BEFORE_UPGRADE = 20
+"""The same while members may still run version 0.10.0, which also encodes all tokens for each write."""
 
 
 _Holders = tuple[str | None, frozenset[str] | None]
@@ -426,13 +429,15 @@ class SetPlan:
         Deletions come after other changes, so an object is deleted only once its replacement exists.
         """
         work, size, written = 2, _OVERHEAD_BYTES, 0
+        is_upgraded = self._registry.log_format >= formats.REVOKED_SECRETS
+        tokens_per_work = _TOKENS_PER_WORK if is_upgraded else _TOKENS_PER_WORK_BEFORE_UPGRADE
         for count, each in enumerate(self.operations):
             work += len(each.conditions) + 1 + (0 if each.step is None else each.step.work())
             size += len(msgspec.msgpack.encode((each.entry(), each.conditions, each.step)))
             if isinstance(each.step, Manage):
                 written += written_bytes(each.step, self._registry.traffic)
             if each.ref.kind == "token" and each.step is not None:
-                work += (len(self._tokens) + count) // _TOKENS_PER_WORK
+                work += (len(self._tokens) + count) // tokens_per_work
             if count and (work > WORK_MAX or size > TRANSACTION_BYTES_MAX or written > WRITTEN_BYTES_MAX):
                 return self.operations[:count]
         return self.operations

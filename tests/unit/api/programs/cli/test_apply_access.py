@@ -244,6 +244,7 @@ def test_only_an_admin_sees_or_changes_them(site, monkeypatch, mode):
 
 @pytest.mark.slow
 def test_an_admin_changes_its_own_secret_after_all_other_transactions(site, monkeypatch):
+    monkeypatch.setattr("artemis.api.service.apply.set_plan._TOKENS_PER_WORK", 20)  # for several transactions
     boss = {"name": "boss", "right": "admin", "secret": {"env": "A"}}
     site.define(boss)
     site.run("apply -f access")
@@ -267,3 +268,13 @@ def test_a_full_quota_is_named(site, monkeypatch):
 
 def test_a_set_with_an_issuer_requires_the_format_that_introduced_it():
     assert UpdateSet("a", (SetEntry(ObjectRef("issuer", name="a")),)).required_format() == formats.ACCESS_IN_SETS
+
+
+@pytest.mark.parametrize(("log_format", "entries"), [(formats.REVOKED_SECRETS, 1), (formats.REVOKED_SECRETS - 1, 3)])
+def test_many_stored_tokens_split_an_apply_only_while_members_may_be_older(site, log_format, entries):
+    site.use_log_format(log_format)
+    site.commit(Transaction((), tuple(PutToken(Token(f"stored-{number}", b"", "read")) for number in range(1_500))))
+    site.define(*({"name": f"new-{number}", "right": "read", "certificate": True} for number in range(60)))
+    before = len(site.cluster.log)
+    site.run("apply -f access")
+    assert len(site.cluster.log) - before == entries  # each takes a request, which plans the whole set again

@@ -162,6 +162,7 @@ def test_tokens_are_renamed_and_swap_secrets_without_any_flag(site, monkeypatch,
 
 @pytest.mark.slow
 def test_more_tokens_are_renamed_than_fit_into_a_transaction(site, monkeypatch):
+    monkeypatch.setattr("artemis.api.service.apply.set_plan._TOKENS_PER_WORK", 20)  # for several transactions
     tokens = [CART | {"name": f"t{number}", "secret": {"env": f"V{number}"}} for number in range(300)]
     for number in range(300):
         monkeypatch.setenv(f"V{number}", f"{number:040}")
