@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import Counter
 from typing import NamedTuple
 
@@ -43,22 +44,17 @@ class CheckPage(NamedTuple):
 
 
 async def list_checks(registry: Registry, query: CheckQuery) -> CheckPage:
-    """One page of the matching checks. Visits every check, yielding to the event loop between batches."""
-    matching: list[Check] = []
-    counts = Counter[Verdict]()
-    batch_size = HEAVY_BATCH_SIZE if query.text else MEDIUM_BATCH_SIZE
-    async for chunk in slices(list(registry.checks.table.by_id.values()), batch_size):
-        for check in chunk:
-            if _matches(registry, check, query):
-                counts[check.verdict] += 1
-                if query.verdict in (None, check.verdict):
-                    matching.append(check)
+    """One page of the matching checks."""
+    if query == CheckQuery(limit=query.limit, after=query.after):
+        matching, counts = _next_checks(registry, query), dict(registry.checks.table.verdict_counts)
+    else:
+        matching, counts = await _search(registry, query)
 
     def cursor_of(check: Check) -> Cursor:
-        position = f"{check.id:020}"
+        position = _position(check.id)
         if not query.worst_first:
-            return (position,)
-        return str(VERDICTS_WORST_FIRST.index(check.verdict)), check.key.service_id, check.key.instance_id, position
+            return position
+        return str(VERDICTS_WORST_FIRST.index(check.verdict)), check.key.service_id, check.key.instance_id, *position
 
     # One row more than the limit tells whether there is a next page.
     rows = await first_rows([matching], cursor_of, query.after, query.limit + 1, descending=False)
@@ -71,6 +67,32 @@ async def list_checks(registry: Registry, query: CheckQuery) -> CheckPage:
     ]
     following = rows[query.limit - 1][0] if len(rows) > query.limit else None
     return CheckPage(views, {verdict: counts[verdict] for verdict in VERDICTS_WORST_FIRST}, following)
+
+
+def _position(check_id: int) -> Cursor:
+    return (f"{check_id:020}",)
+
+
+def _next_checks(registry: Registry, query: CheckQuery) -> list[Check]:
+    """The checks of an unfiltered page in order of registration, and the one that follows them."""
+    by_id = registry.checks.table.by_id
+    ids = sorted(by_id)  # fast, because they are already in order
+    start = bisect_right(ids, query.after, key=_position)
+    return [by_id[check_id] for check_id in ids[start : start + query.limit + 1]]
+
+
+async def _search(registry: Registry, query: CheckQuery) -> tuple[list[Check], dict[Verdict, int]]:
+    """The matching checks of all pages, and ``CheckPage.counts``, for which it has to visit every check."""
+    matching: list[Check] = []
+    counts = Counter[Verdict]()
+    batch_size = HEAVY_BATCH_SIZE if query.text else MEDIUM_BATCH_SIZE
+    async for chunk in slices(list(registry.checks.table.by_id.values()), batch_size):
+        for check in chunk:
+            if _matches(registry, check, query):
+                counts[check.verdict] += 1
+                if query.verdict in (None, check.verdict):
+                    matching.append(check)
+    return matching, counts
 
 
 def _matches(registry: Registry, check: Check, query: CheckQuery) -> bool:

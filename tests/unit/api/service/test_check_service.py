@@ -163,3 +163,14 @@ async def test_checks_are_listed_and_probed_without_a_change(node, layer):
     index = node.registry.applied_index
     assert await layer.checks.run([node.registry.find(KEY)], probe) == [(views[0], ProbeResult("fail", "status", 80))]
     assert node.registry.applied_index == index
+
+
+async def test_an_unfiltered_page_equals_a_searched_one_without_a_search(layer, monkeypatch):
+    await register(layer, permanent=True, checks=[TCP, TTL, CheckSpec(type="http", url="/health")])
+    first = await layer.reports.checks(CheckQuery("orders", limit=2))
+    second = await layer.reports.checks(CheckQuery("orders", limit=2, after=first.following))
+    assert (len(first.views), len(second.views), second.following) == (2, 1, None)
+
+    monkeypatch.delattr("artemis.api.service.reports.checks._matches")
+    assert await layer.reports.checks(CheckQuery(limit=2)) == first
+    assert await layer.reports.checks(CheckQuery(limit=2, after=first.following)) == second
