@@ -7,7 +7,8 @@ instance is one that an operator has drained. Protection is self-preservation: i
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from functools import partial
 from heapq import merge
 from operator import itemgetter
 from typing import Annotated, Literal, NamedTuple, TypeVar
@@ -18,12 +19,13 @@ from msgspec.structs import replace
 from artemis.access.scopes import ServiceScope
 from artemis.api.common.instance_states import State
 from artemis.api.common.text import shown
-from artemis.api.service.access.read_limits import readable
+from artemis.api.service.access.read_limits import may_read, readable
 from artemis.api.service.clock import WallClock
 from artemis.api.service.discovery.routing import EMPTY_TABLE, Router, RoutingTable, warns
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.addresses import Address
 from artemis.api.service.reports.counts import ServiceCounter, StateCounts, is_dismissed
+from artemis.api.service.reports.list_indexes import CursorIndex, IndexCache, InstanceOrder, ServiceOrder
 from artemis.api.service.slicing import (
     LIGHT_BATCH_SIZE,
     MEDIUM_BATCH_SIZE,
@@ -36,16 +38,20 @@ from artemis.api.service.slicing import (
 from artemis.api.service.sorting import Cursor, Sort, first_rows, health_rank
 from artemis.api.service.teams.usage import owner_of
 from artemis.api.service.traffic.target_fields import TargetFields, target_fields
+from artemis.api.service.work import pause
 from artemis.catalog.machines import machine_of
 from artemis.catalog.part import Catalog
 from artemis.catalog.services import ServiceView
 from artemis.catalog.worker_ids import configured_id, worker_prefix
 from artemis.errors import InvalidInput
-from artemis.model import Instance, InstanceHealth, Record, canonical, is_serving
+from artemis.model import Instance, InstanceHealth, InstanceKey, Record, canonical, is_serving
+from artemis.regions.ids import suffix_of
 from artemis.teams.model import NO_TEAM
 from artemis.traffic.model import DEFAULT_GROUP, ROLLBACK
 
 ROWS_MAX = 1_000
+INDEXED_BATCH_SIZE = 250
+"""How many rows of an index are examined at once, until a page is full."""
 
 SERVICE_COLUMNS = ("service", "up", "health")
 INSTANCE_COLUMNS = ("service", "instance", "health", "address", "machine", "zone", "group", "version", "tags")
@@ -129,6 +135,11 @@ class InventoryQuery(NamedTuple):
     explains: bool = False
     """Whether an empty list is to have ``filter_hints``."""
 
+    @property
+    def is_for_problems(self) -> bool:
+        """Whether it selects nothing in a service whose instances are all up."""
+        return self.unhealthy_only or self.wanted.health not in (None, "healthy", "up")
+
 
 class ServiceCounts(Struct, frozen=True):
     """The instance counts of a service, and what steers its traffic."""
@@ -202,6 +213,8 @@ class InventoryService:
         self._router = router
         self._clock = clock
         self._counter = counter
+        self._service_orders = IndexCache[ServiceOrder](node)
+        self._instance_orders = IndexCache[InstanceOrder](node)
 
     async def services(self, query: InventoryQuery) -> tuple[list[ServiceCounts], Cursor | None]:
         """The services whose id contains ``query.text``, and that have an instance which ``query.wanted`` selects."""
@@ -216,11 +229,19 @@ class InventoryService:
             row = _row_of(counts)
             return not row.is_healthy or (query.with_warnings and bool(row.warning))
 
-        views = await self._of_team(await self._candidates(query, has_problem), query.team)
-        # The counts have already decided a filter that consists of such a state alone.
-        is_decided = query.wanted.health in _STATES_OF_FILTER and query.wanted._replace(health=None) == NO_FILTER
-        if query.wanted != NO_FILTER and not is_decided:
-            views = await self._having(views, query.wanted)
+        async def rows_at(cursors: Sequence[Cursor]) -> list[tuple[Cursor, ServiceView]]:
+            registry = self._node.registry
+            local = [service_id for (service_id,) in cursors if suffix_of(service_id) not in registry.imports.by_name]
+            found = map(registry.frozen_service, local)
+            views = await self._visible([view for view in found if view is not None], query)
+            return [(at, view) for view in await self._selected(views, query) if (at := cursor_of(view))]
+
+        # A list that fits into one page is not worth an index.
+        if query.after and query.sort is None and not (query.imported_from or query.is_for_problems):
+            page, following = await _indexed_page(await self._service_orders.current(ServiceOrder), rows_at, query)
+            return await self._completed(await self._summarize(page, query)), following
+
+        views = await self._selected(await self._candidates(query, has_problem), query)
         if (sort := query.sort) is None:
             page, following = await _page([views], cursor_of, query)
             return await self._completed(await self._summarize(page, query)), following
@@ -231,6 +252,15 @@ class InventoryService:
             query,
         )
         return await self._completed(rows), following
+
+    async def _selected(self, views: list[ServiceView], query: InventoryQuery) -> list[ServiceView]:
+        """Those of the candidates that belong to the query's team, and have an instance that it wants."""
+        views = await self._of_team(views, query.team)
+        # The counts have already decided a filter that consists of such a state alone.
+        is_decided = query.wanted.health in _STATES_OF_FILTER and query.wanted._replace(health=None) == NO_FILTER
+        if query.wanted == NO_FILTER or is_decided:
+            return views
+        return await self._having(views, query.wanted)
 
     async def _completed(self, rows: Sequence[ServiceCounts]) -> list[ServiceCounts]:
         """Add what the cached counts lack to the rows of a page."""
@@ -329,12 +359,13 @@ class InventoryService:
                 return None
             if query.wanted != NO_FILTER and not self._matches(record, query.wanted):
                 return None
-            ids = key.service_id, key.region_id, key.instance_id
-            return ids if query.sort is None else (query.sort.key(self._value(record, query.sort.column)), *ids)
+            return self._cursor(query.sort, record)
 
         def has_problem(counts: StateCounts) -> bool:
             return bool(counts.of(*_UNHEALTHY_STATES) or (query.with_warnings and counts.of(State.WARNING)))
 
+        if self._is_indexed(query):
+            return await self._indexed_records(query, cursor_of)
         if query.service_id:
             named = self._node.registry.whole_service(query.service_id)
             views = [] if named is None else [named]
@@ -345,6 +376,47 @@ class InventoryService:
             ordered = await _sorted_by_id(views, "".join(query.after[:1]))
             return await _page((self._searched_records(view, query) for view in ordered), cursor_of, query)
         return await paginate_sorted((self._searched_records(view, query) for view in views), cursor_of, query)
+
+    def _cursor(self, sort: Sort | None, record: Record) -> Cursor:
+        key = record.key
+        ids = key.service_id, key.region_id, key.instance_id
+        return ids if sort is None else (sort.key(self._value(record, sort.column)), *ids)
+
+    def _is_indexed(self, query: InventoryQuery) -> bool:
+        """Whether a page of instances is read through an ``InstanceOrder``, which cannot follow imports or health."""
+        if not query.after or query.instance_id or query.imported_from or "@" in query.service_id:
+            return False
+        if query.sort is not None and query.sort.column == "health":
+            return False
+        if not query.service_id:
+            return not query.is_for_problems  # the counts lead to the few services that have one
+        named = self._node.registry.whole_service(query.service_id)
+        return named is not None and len(named) > INDEXED_BATCH_SIZE
+
+    async def _indexed_records(
+        self, query: InventoryQuery, cursor_of: Callable[[Record], Cursor | None]
+    ) -> tuple[list[Record], Cursor | None]:
+        """A later page of ``records``. ``cursor_of`` returns None for the records that do not match."""
+
+        async def rows_at(cursors: Sequence[Cursor]) -> list[tuple[Cursor, Record]]:
+            rows, slicer = [], Slicer(MEDIUM_BATCH_SIZE)
+            for cursor in cursors:
+                registry = self._node.registry
+                service_id, region_id, instance_id = cursor[-3:]
+                if not (query.service_id or may_read(query.scope, service_id)):
+                    continue
+                if query.team and owner_of(registry, service_id) != query.team:
+                    continue
+                record = registry.find_any(InstanceKey(region_id, service_id, instance_id))
+                # An instance whose value has changed is also in the index at its former positions.
+                if record is not None and record.source != "import" and cursor_of(record) == cursor:
+                    rows.append((cursor, record))
+                await slicer.spend(weight(record))
+            return rows
+
+        create = partial(InstanceOrder, service_id=query.service_id, cursor_of=partial(self._cursor, query.sort))
+        index = await self._instance_orders.current(create, (query.service_id, query.sort))
+        return await _indexed_page(index, rows_at, query)
 
     def _searched_records(self, view: ServiceView, query: InventoryQuery) -> Sequence[Record]:
         """The records of a service that ``query`` may select."""
@@ -362,12 +434,9 @@ class InventoryService:
         registry, region = self._node.registry, query.imported_from
         if region and region not in registry.imports.by_name:
             raise InvalidInput("from", f"{shown(region)} is not an imported region")
-        if not query.unhealthy_only and query.wanted.health in (None, "healthy", "up"):
+        if not query.is_for_problems:
             views = registry.imports.frozen_services(region) if region else registry.frozen_services()
-            views = [
-                view async for some in slices(views) for view in some if len(view) or not registry.is_remnant(view)
-            ]
-            return await readable(query.scope, views)
+            return await self._visible(views, query)
 
         table = await self._counter.all(region)
         states = _STATES_OF_FILTER.get(query.wanted.health or "")
@@ -382,6 +451,12 @@ class InventoryService:
                 if (view := self._node.registry.frozen_service(service_id)) is not None:
                     views.append(view)
         return await readable(query.scope, views)
+
+    async def _visible(self, views: Sequence[ServiceView], query: InventoryQuery) -> list[ServiceView]:
+        """Leave out the services that the caller may not read, and those of which only deleted rules remain."""
+        registry = self._node.registry
+        existing = [view async for some in slices(views) for view in some if len(view) or not registry.is_remnant(view)]
+        return await readable(query.scope, existing)
 
     def _value(self, record: Record, column: str) -> str | int | None:
         """The value of an instance in one of ``INSTANCE_COLUMNS``."""
@@ -570,6 +645,24 @@ async def _page(
         selected += best
         if len(selected) > query.limit:
             break
+    return await _cut(selected, query.limit)
+
+
+async def _indexed_page(
+    index: CursorIndex,
+    rows_at: Callable[[Sequence[Cursor]], Awaitable[list[tuple[Cursor, T]]]],
+    query: InventoryQuery,
+) -> tuple[list[T], Cursor | None]:
+    """As ``_page``, for a page other than the first. ``rows_at`` returns the matching rows among some of ``index``."""
+    descending = query.sort is not None and query.sort.descending
+    selected: list[tuple[Cursor, T]] = []
+    after = query.after
+    while cursors := index.following(after, INDEXED_BATCH_SIZE, descending=descending):
+        selected += await rows_at(cursors)
+        if len(selected) > query.limit:
+            break
+        after = cursors[-1]
+        await pause()
     return await _cut(selected, query.limit)
 
 

@@ -14,7 +14,8 @@ from artemis.api.service.discovery.routing import RoutingTable
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.counts import ServiceCounter
 from artemis.api.service.reports.inventory import InventoryQuery, paginate_sorted
-from artemis.api.service.reports.machine_index import MachineIndex, MachineIndexCache
+from artemis.api.service.reports.list_indexes import IndexCache
+from artemis.api.service.reports.machine_index import MachineIndex
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, MEDIUM_BATCH_SIZE, Slicer, chunks, slices, total_weight
 from artemis.api.service.sorting import Cursor, health_rank
 from artemis.catalog.machines import machine_of
@@ -53,7 +54,7 @@ class MachineCounts(Struct):
 
 
 async def list_machines(
-    node: ReplicatedRegistry, counter: ServiceCounter, indexes: MachineIndexCache, query: InventoryQuery
+    node: ReplicatedRegistry, counter: ServiceCounter, indexes: IndexCache[MachineIndex], query: InventoryQuery
 ) -> tuple[list[MachineCounts], Cursor | None]:
     """One page of the machines whose address or name contains ``query.text``, and the cursor of the next page.
 
@@ -65,7 +66,7 @@ async def list_machines(
         services = await _records_at(node.registry, addresses, query.scope)
         page, following = await _page_of(await _count_machines(node.registry, services, query.scope), query)
     elif query.after and query.sort is None:  # a list that fits into one page is not worth an index
-        page, following = await _later_page(node, await indexes.current(), query)
+        page, following = await _later_page(node, await indexes.current(MachineIndex), query)
     else:
         views = await readable(query.scope, node.registry.frozen_services())
         services = ((view, view.all_records) for view in views)

@@ -21,7 +21,8 @@ from artemis.api.service.reports.counts import ServiceCounter
 from artemis.api.service.reports.diagnosis import Diagnosis, Finding
 from artemis.api.service.reports.filter_hints import filter_hints
 from artemis.api.service.reports.inventory import InventoryQuery
-from artemis.api.service.reports.machine_index import MachineIndexCache
+from artemis.api.service.reports.list_indexes import IndexCache
+from artemis.api.service.reports.machine_index import MachineIndex
 from artemis.api.service.reports.machines import MachineCounts, list_machines
 from artemis.api.service.reports.quotas import QuotaUsers
 from artemis.api.service.reports.region_findings import region_findings
@@ -69,7 +70,7 @@ class ReportService:
         history: StoredHistory,
     ) -> None:
         self._node = node
-        self._machine_indexes = MachineIndexCache(node)
+        self._machine_indexes = IndexCache[MachineIndex](node)
         self._history = history
         self._router = router
         self._clock = clock

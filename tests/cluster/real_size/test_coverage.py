@@ -43,6 +43,7 @@ EXCEEDED_BY = {
         api.common.coordination.limits.PAGE_CLAIMS_MAX api.service.apply.export.PAGE_ROWS_MAX
         api.service.reports.checks.ROWS_MAX api.service.reports.diagnosis.FINDINGS_MAX
         api.service.reports.inventory.ROWS_MAX api.service.slicing.HEAVY_BATCH_SIZE keys.reversals._BATCH_SIZE
+        api.service.reports.inventory.INDEXED_BATCH_SIZE
     """,
     "team_names": "api.service.teams.service.PAGE_NAMES_MAX",
     "tokens": "api.service.slicing.MEDIUM_BATCH_SIZE",

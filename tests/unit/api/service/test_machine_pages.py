@@ -11,7 +11,8 @@ from artemis.access.scopes import ServiceScope
 from artemis.api.service.reports import machine_index, machines
 from artemis.api.service.reports.counts import ServiceCounter
 from artemis.api.service.reports.inventory import ROWS_MAX, InstanceFilter, InventoryQuery
-from artemis.api.service.reports.machine_index import LIFETIME_S, MachineIndexCache
+from artemis.api.service.reports.list_indexes import LIFETIME_S, IndexCache
+from artemis.api.service.reports.machine_index import MachineIndex
 from artemis.catalog.machines import machine_of
 from artemis.changes import Compacted
 from artemis.traffic.edits import Begin, Manage
@@ -26,7 +27,7 @@ class Lister:
     def __init__(self):
         self.cluster = LoopbackCluster("n1", "n2")
         self.node = self.cluster["n1"]
-        self.indexes = MachineIndexCache(self.node)
+        self.indexes = IndexCache(self.node)
 
     async def commit(self, command):
         await self.node.propose(command, timeout_ms=1_000)
@@ -88,7 +89,7 @@ async def test_small_pages_have_the_rows_of_a_large_one_after_any_change(steps):
         elif command == "compacted":
             await lister.commit(register(instance("cart", "unseen", ip=f"10.0.1.{lister.node.registry.revision}")))
             with patch.object(type(lister.node.registry), "changes_since", return_value=Compacted(0)):
-                await lister.indexes.current()
+                await lister.indexes.current(MachineIndex)
         else:
             await lister.commit(command)
         assert unordered(await lister.rows(query)) == unordered(await lister.rows(query._replace(limit=ROWS_MAX)))
@@ -120,7 +121,7 @@ async def test_all_pages_together_visit_each_instance_a_few_times(services, zone
 @virtual
 async def test_the_index_is_freed():
     lister = Lister()
-    index = await lister.indexes.current()
-    assert await lister.indexes.current() is index
+    index = await lister.indexes.current(MachineIndex)
+    assert await lister.indexes.current(MachineIndex) is index
     await asyncio.sleep(LIFETIME_S + 1)
-    assert lister.indexes._index is None
+    assert len(lister.indexes) == 0
