@@ -228,9 +228,10 @@ EXAMPLES: dict[str, Example] = {
     "POST /api/instances/unregister": Example({"service_id": "$", "instance_id": "manual-#"}),
     "POST /api/lost-services/dismiss": Example({"service_ids": ["$"]}),
     "POST /api/locks/acquire": Example({"name": "$", "session": SESSION, "value": "dg=="}),
-    "POST /api/locks/hold": Example({"name": "$", "session": SESSION, "hold_ms": 1000}),
     "POST /api/locks/detach": Example({"name": "$", "session": SESSION}),
     "POST /api/locks/release": Example({"name": "$", "session": SESSION}),
+    # After the release, because a hold that takes effect would end the session.
+    "POST /api/locks/hold": Example({"name": "$", "session": SESSION, "hold_ms": 1000}),
     "POST /api/locks/revoke": Example({"name": "$"}),
     "POST /api/primaries/enable": Example({"service_id": "$"}),
     "POST /api/primaries/move": Example({"service_id": "$", "to": "i0"}, is_refused=True),
