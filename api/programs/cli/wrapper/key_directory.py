@@ -102,9 +102,13 @@ class KeyDirectory:
             if self._values is None and self._stored is not None:
                 with self._locked():
                     if self._values is None:  # the watch may have been faster
-                        self._values = named_values(self.prefix, self._stored.entries)
-                        self._cluster_id = self._stored.cluster_id
-                        self._write(self._stored, self._values)
+                        # Another command may have written newer keys while this one waited for a node.
+                        latest = self._read_current(_Version)
+                        if latest is None or latest.cluster_id != self._stored.cluster_id:
+                            latest = self._stored
+                        self._values = named_values(self.prefix, latest.entries)
+                        self._cluster_id = latest.cluster_id
+                        self._write(latest, self._values)
         self._has_started = True
 
     def save(self, entries: Iterable[KeyEntry], revision: int, cluster_id: str | None) -> None:
@@ -122,7 +126,6 @@ class KeyDirectory:
     def _update(self, version: _Version) -> None:
         values = named_values(self.prefix, version.entries)
         if not values and self._values is None and self._stored is None:
-            self._values = values
             return  # a mistyped prefix must not empty the files of another one
         with self._locked():
             self._remove_old_versions()

@@ -124,7 +124,9 @@ def test_an_outage_starts_only_from_the_files_of_the_same_prefix_and_cluster(tmp
     started(link, {"a": b"1"})
     assert started(link, prefix="other/").is_empty
     assert started(link, cluster="staging").is_empty
-    assert started(link, {}, prefix="mistyped/").is_empty
+    mistyped = started(link, {}, prefix="mistyped/")
+    mistyped.save([], 2, "id")  # its watch runs until the command has exited
+    assert mistyped.is_empty
     (link / "a").write_bytes(b"")  # as after a power loss
     assert not started(link, cluster=None).is_empty
     assert files(link) == {"a": b"1"}
@@ -149,6 +151,11 @@ def test_a_command_that_lags_does_not_undo_what_another_has_written(tmp_path):
     first.save(entries({"a": b"3"}), 3, "id")
     second.save(entries({"a": b"2"}), 2, "id")
     assert (files(link), changes) == ({"a": b"3"}, [1])
+    cut_off = KeyDirectory("app/", link, Source("prod", []), lambda: None)
+    cut_off.load()
+    first.save(entries({"a": b"4"}), 4, "id")
+    cut_off.start()
+    assert files(link) == {"a": b"4"}
     second.save(entries({"a": b"new"}), 1, "rebuilt")
     assert files(link) == {"a": b"new"}
 
