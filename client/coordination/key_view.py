@@ -103,7 +103,7 @@ async def _load_view(client: Coordinator, prefix: str, store: KeyStore | None, o
     cursor = KeyCursor(client.factory, prefix, None)
     stored = None if store is None else await client.runtime.run_file_io(store.load)
     if stored is None:
-        return KeyView(client, prefix, cursor, await read_keys(client, cursor), on_change)
+        return KeyView(client, prefix, await read_keys(client, cursor), cursor, on_change=on_change)
     # With the position of the stored keys, the cursor notices a rebuild that no running process has seen.
     cursor.revision = stored.state.revision
     cursor.cluster_id = stored.cluster_id
@@ -116,8 +116,7 @@ async def _load_view(client: Coordinator, prefix: str, store: KeyStore | None, o
             current = await read_keys(client, cursor)
         except Unavailable as exc:
             cursor.last_error = exc
-    view = KeyView(client, prefix, cursor, stored.state, on_change)
-    view._confirmed_at -= stored.age_s
+    view = KeyView(client, prefix, stored.state, cursor, stored.age_s, on_change)
     if current is not None:
         view._receive(current)
         view._reported = view._entries
@@ -135,14 +134,20 @@ class KeyView(Mapping[str, KeyEntry]):
     """
 
     def __init__(
-        self, client: Coordinator, prefix: str, cursor: KeyCursor, state: KeyState, on_change: OnChange | None
+        self,
+        client: Coordinator,
+        prefix: str,
+        state: KeyState,
+        cursor: KeyCursor | None = None,
+        age_s: float = 0.0,
+        on_change: OnChange | None = None,
     ) -> None:
         """``cursor`` continues the watch. ``state`` is the cursor's first read, or comes from disk."""
         self.prefix = prefix
         """The prefix of the followed keys."""
         self._client = client
         self._runtime = client.runtime
-        self._cursor = cursor
+        self._cursor = cursor or KeyCursor(client.factory, prefix, state.revision)
         self._on_change = on_change
         self._users = 1
         """The calls of ``follow`` that have returned this view, less those of ``close``."""
@@ -151,11 +156,12 @@ class KeyView(Mapping[str, KeyEntry]):
         self._reloaded_revision = 0
         """The revision last applied by ``reload_key_views``. Older events from the watch are ignored."""
         self._apply(state)
+        self._confirmed_at -= age_s
         self._reported: dict[str, KeyEntry] = self._entries
         """The keys that ``on_change`` knows."""
         self._follower = Follower(
             client.connection,
-            cursor,
+            self._cursor,
             self._on_event,
             name="keys",
             what=f"the watch of the keys {prefix!r}",

@@ -678,6 +678,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             response("Regions", "`region` is that of this cluster.", **get_type_hints(regions.Regions)),
             {
                 "node_id": "n1",
+                "cluster": "artemis",
                 "region": "us",
                 "imports": [
                     {**_COPY, "bytes": 86, "urls": _EU["urls"], "pinned": False, "polled_by": "n1", "errors": []}
@@ -862,6 +863,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             {
                 "access": "off",
                 "address": "127.0.0.1",
+                "cluster": "artemis",
                 "right": "admin",
                 "tokens": [{"id": "tests", "right": "admin", "services": [], "certificate": False}],
             },

@@ -186,6 +186,10 @@ def _run_examples_of_coordination(unchecked) -> None:
             schemas = {each["name"]: each["schema"] for each in operation["parameters"]}
             sent = {field: schema["example"] for field, schema in schemas.items() if "example" in schema}
         sent = {field: session.get(field, value) for field, value in sent.items()}
+        if name == "holdLock":  # it ends its session, which the later examples still need
+            own = api.post("/api/sessions/create", {"ttl_ms": 10_000}).json()["session"]["id"]
+            api.post("/api/locks/acquire", {"name": "held", "session": own})
+            sent |= {"name": "held", "session": own}
         if "revision" in sent:
             sent["revision"] = written["putKey" if name == "getKeyVersion" else "deleteKeys"]
         case = schema()[path][method].Case(**{"body" if method == "POST" else "query": sent})
