@@ -678,7 +678,6 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             response("Regions", "`region` is that of this cluster.", **get_type_hints(regions.Regions)),
             {
                 "node_id": "n1",
-                "cluster": "artemis",
                 "region": "us",
                 "imports": [
                     {**_COPY, "bytes": 86, "urls": _EU["urls"], "pinned": False, "polled_by": "n1", "errors": []}
@@ -773,6 +772,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             response_of(admin.Report, admin.Members),
             {
                 "node_id": "n1",
+                "cluster": "artemis",
                 "version": "0.11.0",
                 "ready": True,
                 "reasons": [],
