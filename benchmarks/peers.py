@@ -54,12 +54,6 @@ OPERATIONS: Mapping[str, Callable[[System], Workload | None]] = {
     "heartbeat of one": lambda system: system.heartbeat(),
     f"heartbeats, {BATCH} a request": lambda system: system.heartbeats(),
 }
-SUMMARIZED = {
-    "register one": "register one instance",
-    "look up 10, linearizable": "linearizable lookup of 10 instances",
-    "heartbeat of one": "a single heartbeat, at saturation",
-}
-"""The operations whose CPU time the manual shows in its summary, with their labels there."""
 CPU_AT = 32
 """The connection count for which CPU time is reported."""
 START = "start to ready, s"
@@ -139,8 +133,11 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
         return "\n".join([textwrap.fill(self.about, 120), "", *table, *self.failed])
 
     def in_page(self, page: str) -> str:
-        """``page`` with the rows that its summary lacks. Raises ``ValueError`` if it has no markers."""
-        rows = [row for row in self.rows if row.name not in map(cpu_row, SUMMARIZED)]
+        """``page`` with the table. Raises ``ValueError`` if it has no markers.
+
+        It omits the CPU time of requests, which ``etcd-api`` and ``consul-api`` measure with less noise.
+        """
+        rows = [row for row in self.rows if row.name not in map(cpu_row, OPERATIONS)]
         return between(page, BEGIN, END, f"{msgspec.structs.replace(self, rows=rows).table()}\n")
 
 

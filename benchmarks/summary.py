@@ -1,6 +1,7 @@
 """``python -m benchmarks summary``: the table and the chart at the top of ``docs/performance.md``.
 
-Both are drawn from the results that ``--write`` has stored in ``benchmarks/measured``. Nothing is measured.
+Both are drawn from the results that ``--write`` has stored in ``benchmarks/measured``. Nothing is measured, and a
+ratio is left out if its range is too wide (``Ratio.is_noise``).
 """
 
 from __future__ import annotations
@@ -15,12 +16,10 @@ from typing import NamedTuple, TypeVar
 import click
 import msgspec
 
-from benchmarks import chart, consul_api, eureka_api, peers
-from benchmarks.cpu_cost import CostReport
-from benchmarks.etcd import Etcd
-from benchmarks.etcd_grpc import EtcdGrpc
+from artemis.cluster.upgrade_hold import PREVIOUS_RELEASE
+from benchmarks import chart, consul_api, etcd_api, eureka_api, peers
+from benchmarks.cpu_cost import CostReport, Ratio
 from benchmarks.fleet import command as fleet
-from benchmarks.registry_load import Artemis
 from benchmarks.report import hardware_of
 from benchmarks.scratch import MEASURED
 from benchmarks.wrk import BenchmarkError
@@ -37,18 +36,20 @@ T = TypeVar("T")
 
 
 class Line(NamedTuple):
-    """The CPU time of both systems for one workload."""
+    """The CPU time of both systems for one workload, in each turn."""
 
     other: str
     """The other system and its version."""
     workload: str
-    ours: float
-    theirs: float
+    ours: Sequence[float]
+    theirs: Sequence[float]
     unit: str
+    released: Sequence[float] = ()
+    """The CPU time of the previous release."""
 
     @property
-    def ratio(self) -> float:
-        return self.ours / self.theirs
+    def ratio(self) -> Ratio:
+        return Ratio.of(self.ours, self.theirs)
 
 
 class Summary(NamedTuple):
@@ -56,16 +57,17 @@ class Summary(NamedTuple):
     lines: Sequence[Line]
 
     def table(self) -> str:
-        rows = ["| compared with | workload | CPU, Artemis | CPU, the other | ratio |", "|---|---|---|---|---|"]
+        rows = [f"| compared with | workload | CPU, Artemis | ratio | ratio to {PREVIOUS_RELEASE} |", "|---" * 5 + "|"]
         for line in self.lines:
-            ours, theirs = (f"{value:,.0f} {line.unit}" for value in (line.ours, line.theirs))
-            rows.append(f"| {line.other} | {line.workload} | {ours} | {theirs} | {line.ratio:.2f} |")
+            ours = f"{statistics.median(line.ours):,.0f} {line.unit}"
+            to_release = Ratio.of(line.ours, line.released) if line.released else None
+            shown = "" if to_release is None or to_release.is_noise else to_release
+            rows.append(f"| {line.other} | {line.workload} | {ours} | {line.ratio} | {shown} |")
         return "\n".join([*rows, "", textwrap.fill(f"Measured on: {self.hardware}.", 120)])
 
     def svg(self) -> str:
-        return chart.draw(
-            TITLE, [chart.Bar(f"Compared with {line.other}", line.workload, line.ratio) for line in self.lines]
-        )
+        bars = [chart.Bar(f"Compared with {line.other}", line.workload, line.ratio.median) for line in self.lines]
+        return chart.draw(TITLE, bars)
 
     def in_page(self, page: str) -> str:
         """``page`` with the table between its markers. Raises ``ValueError`` if it lacks them."""
@@ -76,16 +78,17 @@ def load(directory: Path) -> Summary:
     """Raises ``BenchmarkError`` if a result is missing, or if the results are from different machines."""
     consul = _stored(directory, consul_api.NAME, CostReport)
     eureka = _stored(directory, eureka_api.NAME, eureka_api.EurekaReport)
-    saturated = _stored(directory, peers.NAME, peers.Comparison)
+    etcd = _stored(directory, etcd_api.NAME, CostReport)
     fleets = _stored(directory, fleet.NAME, fleet.FleetReport)
     # Each result has its peer from the same run, so another build of the kernel does not make it incomparable.
     machines = [
-        re.sub(r"(Linux \d+\.\d+)[^,]*", r"\1", hardware_of(each.about)) for each in (consul, eureka, saturated, fleets)
+        re.sub(r"(Linux \d+\.\d+)[^,]*", r"\1", hardware_of(each.about)) for each in (consul, eureka, etcd, fleets)
     ]
     hardware, *others = sorted(set(machines))
     if others:
         raise BenchmarkError(f"the results are from different machines: {'; '.join([hardware, *others])}")
-    return Summary(hardware, [*_consul(consul), _eureka(eureka), *_etcd(saturated), _fleet(fleets)])
+    lines = [*_requests(consul), _eureka(eureka), *_requests(etcd), _fleet(fleets)]
+    return Summary(hardware, [line for line in lines if not line.ratio.is_noise])
 
 
 def _stored(directory: Path, name: str, kind: type[T]) -> T:
@@ -95,35 +98,26 @@ def _stored(directory: Path, name: str, kind: type[T]) -> T:
     return msgspec.json.decode(file.read_bytes(), type=kind)
 
 
-def _consul(report: CostReport) -> Iterator[Line]:
+def _requests(report: CostReport) -> Iterator[Line]:
     for row in report.rows:
         if not row.name.endswith(consul_api.WITH_TOKENS):
-            yield Line(report.baseline, row.name, *row.medians, MICROSECONDS)
+            released = row.release_cpu_us if report.release == PREVIOUS_RELEASE else ()
+            yield Line(report.baseline, row.name, row.cpu_us, row.baseline_cpu_us, MICROSECONDS, released)
 
 
 def _eureka(report: eureka_api.EurekaReport) -> Line:
     workload = f"{report.options.clients:,} clients poll every second during a deploy"
-    return Line(report.eureka.name, workload, report.artemis.cpu_percent, report.eureka.cpu_percent, PERCENT)
-
-
-def _etcd(comparison: peers.Comparison) -> Iterator[Line]:
-    """Prefers etcd's gRPC API, which is measured only with h2load. Its HTTP gateway costs more."""
-    etcd, note = (EtcdGrpc.name, "") if EtcdGrpc.name in comparison.versions else (Etcd.name, ", etcd by HTTP")
-    rows = {row.name: row.values for row in comparison.rows}
-    for operation, label in peers.SUMMARIZED.items():
-        values = rows.get(peers.cpu_row(operation), {})
-        if not values.keys() >= {Artemis.name, etcd}:
-            raise BenchmarkError(f"{peers.NAME}.json lacks '{operation}' for {Artemis.name} or {etcd}")
-        ours, theirs = (statistics.median(values[name]) for name in (Artemis.name, etcd))
-        yield Line(f"{Etcd.name} {comparison.versions[etcd]}", label + note, ours, theirs, MICROSECONDS)
+    return Line(report.eureka.name, workload, [report.artemis.cpu_percent], [report.eureka.cpu_percent], PERCENT)
 
 
 def _fleet(report: fleet.FleetReport) -> Line:
     """The smallest fleet, which is the least likely to have saturated the machine."""
     size = min(report.figures)
-    (_, ours), (other, theirs), *_ = report.figures[size][fleet.STEADY_CPU].items()
-    medians = [statistics.median(value for value in runs if value is not None) for runs in (ours, theirs)]
-    return Line(other, f"{size:,} applications renew leases and watch", medians[0], medians[1], PERCENT)
+    figures = report.figures[size][fleet.STEADY_CPU]
+    runs = {name: [value for value in values if value is not None] for name, values in figures.items()}
+    ours, other, *_ = runs
+    released = runs.get(f"{ours} {PREVIOUS_RELEASE}", ())
+    return Line(other, f"{size:,} applications renew leases and watch", runs[ours], runs[other], PERCENT, released)
 
 
 @click.command()
