@@ -26,7 +26,7 @@ class Watch(Generic[EventT]):
         self._runtime = connection.runtime
         self._cursor = cursor
         self.is_superseded = False
-        """Another watch has taken over the cursor, so the response that this one waits for is discarded."""
+        """This watch was aborted or replaced by another, so the response that it waits for is discarded."""
         self._task: object = None
         """The thread or task that is making a request."""
 

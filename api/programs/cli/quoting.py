@@ -28,6 +28,11 @@ def command_line(command: str, arguments: Sequence[str], flags: Iterable[Flag] =
     return " ".join(("artemis", command, *map(_quoted, words)))
 
 
+def without_credentials(urls: str) -> str:
+    """Mask the user and the password of each URL in a list with commas."""
+    return re.sub(r"[^/,]*@", "xxxxx@", urls)
+
+
 def _quoted(word: str) -> str:
     if word.isprintable():
         quoted = shlex.quote(word)
@@ -52,7 +57,7 @@ def _connection_flags() -> list[Flag]:
         for name in given_flags() & {*CONNECTION_VARIABLES}
         if name == "server" or not is_pipe(getattr(options(), name))
     }
-    server = re.sub(r"[^/,]*@", "xxxxx@", ",".join(options().server))  # a URL may have a user and a password
+    server = without_credentials(",".join(options().server))
     values = options()._asdict() | {"server": server}
     flags: list[Flag] = [(name.replace("_", "-"), values[name]) for name in CONNECTION_VARIABLES if name in given]
     # The default context is named too, because it may be another one by the time the command is pasted.

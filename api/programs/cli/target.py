@@ -14,7 +14,6 @@ from artemis.api.programs.cli.output import warn
 from artemis.errors import InvalidInput
 
 _KEY = "artemis.target"
-DEFAULT_SERVER = "http://127.0.0.1:8080"
 
 
 class Target(NamedTuple):
@@ -71,6 +70,7 @@ def program_environment() -> dict[str, str]:
 
 def _resolve() -> Target:
     from artemis.client.contexts import FILE_FIELDS, context_in_environment, read_contexts
+    from artemis.client.environment import DEFAULT_SERVER
 
     name = options().context
     uses_variables = name is None

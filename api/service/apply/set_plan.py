@@ -60,7 +60,7 @@ _OBSOLETE_ORIGINS_MAX = 100
 _TOKENS_PER_WORK = 1_000
 """Each write of a token copies the table of all tokens. Copying this many counts as one unit of work."""
 _TOKENS_PER_WORK_BEFORE_UPGRADE = 20
-"""The same while members may still run version 0.10.0, which also encodes all tokens for each write."""
+"""Tokens per unit of work while a member may run version 0.10.0, which also encodes all tokens for each write."""
 
 
 _Holders = tuple[str | None, frozenset[str] | None]

@@ -254,7 +254,7 @@ class InventoryService:
         return await self._completed(rows), following
 
     async def _selected(self, views: list[ServiceView], query: InventoryQuery) -> list[ServiceView]:
-        """Those of the candidates that belong to the query's team, and have an instance that it wants."""
+        """Return the services that belong to the query's team, and have an instance that matches its filter."""
         views = await self._of_team(views, query.team)
         # The counts have already decided a filter that consists of such a state alone.
         is_decided = query.wanted.health in _STATES_OF_FILTER and query.wanted._replace(health=None) == NO_FILTER

@@ -203,11 +203,13 @@ class Run:
             for field, name in self._files.sources[whole].variables.items()
         }
         request = replace(request, variables=variables, force=self._force)
+        from artemis.client.contexts import CLUSTER_HEADER  # not at the top, where it would slow down --help
+
         cluster = self._files.names.get("cluster")
         # The header of the files replaces that of the context, which the node then cannot check.
         if cluster is not None and (expected := target().cluster) not in (None, cluster.value):
             fail_with([cluster.source.error("", f"the context {target().context!r} is for the cluster {expected!r}")])
-        headers = {} if cluster is None else {"x-artemis-cluster": cluster.value}
+        headers = {} if cluster is None else {CLUSTER_HEADER: cluster.value}
         if request.dry_run and not self._request.dry_run:
             headers[WILL_APPLY_HEADER] = "true"
         body, dry_run = msgspec.to_builtins(request), request.dry_run

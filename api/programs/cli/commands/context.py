@@ -14,6 +14,7 @@ from artemis.api.config.addresses import DEFAULT_CLUSTER_NAME, NAME, NAME_RULE
 from artemis.api.programs.cli.api_client import connect, is_pipe, servers
 from artemis.api.programs.cli.options import CliGroup, given_flags, options
 from artemis.api.programs.cli.output import EXIT_USAGE, CommandError, printable, show, table, to_command_error, warn
+from artemis.api.programs.cli.quoting import without_credentials
 from artemis.api.programs.cli.target import Target, connection_variables, set_target
 from artemis.errors import Unavailable
 
@@ -108,7 +109,7 @@ def list_contexts() -> None:
     found = []
     for name in sorted(saved.contexts):
         each = saved.get(name)
-        urls = [re.sub(r"[^/]*@", "xxxxx@", url) for url in each.urls]  # a URL may have a user and a password
+        urls = [without_credentials(url) for url in each.urls]
         files = {field: getattr(each, field) for field in FILE_FIELDS}
         found.append({"name": name, "cluster": each.cluster, "servers": urls, **files})
     rows = [

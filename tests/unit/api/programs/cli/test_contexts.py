@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from artemis.api.programs.cli import target, tools
+from artemis.api.programs.cli import tools
 from artemis.client import ArtemisClient, InvalidInput
 from artemis.client.contexts import file_path
 from jepsen_lite.environment import isolate
@@ -67,7 +67,7 @@ def site(tmp_path, monkeypatch):
 
 
 def test_precedence(site, monkeypatch, capsys):
-    monkeypatch.setattr(target, "DEFAULT_SERVER", site.urls["other"])
+    monkeypatch.setattr("artemis.client.environment.DEFAULT_SERVER", site.urls["other"])
     for mix in itertools.product([False, True], repeat=7):
         context_flag, server_flag, token_flag, context_variable, servers, token_file, token = mix
         variables = {
