@@ -281,7 +281,8 @@ def is_serving(instance: Instance, *, pulled_out: bool = False) -> bool:
     A held instance serves, because protection exists to keep it in use. The counts of *available* instances, on which
     operators act, leave it out.
     """
-    return not pulled_out and canonical(instance.status) in ("", "up")
+    # Every registration comes here several times, and the first test is four times as fast as the second.
+    return not pulled_out and (instance.status == "up" or canonical(instance.status) in ("", "up"))
 
 
 def canonical(identifier: str | None) -> str:

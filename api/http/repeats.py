@@ -63,7 +63,7 @@ class Repeater:
         if response.stream is not None:
             plans.close()  # a watch keeps the connection for good, so the lookups before it do not come again
         basis = response.basis
-        is_renewal = route.operation.kind == "renewal"
+        is_renewal = route.operation.is_heartbeat
         if basis is None and not is_renewal:
             return
         if not plans.request or request.summary.is_from_browser:  # browsers need the CORS middleware

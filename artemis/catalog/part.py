@@ -250,7 +250,7 @@ class Catalog(Part):
             if replaced.health is not None:
                 for part in state.observing_parts:
                     part.on_replace_checked(replaced)
-            if instance.status != "up" and not is_serving(instance) and state.log_format >= formats.OUTAGES:
+            if not is_serving(instance) and state.log_format >= formats.OUTAGES:
                 for part in state.serving_parts:
                     part.on_failing(replaced, state)
             if not was_hidden:
@@ -736,7 +736,7 @@ class Catalog(Part):
                 self._count_suffix(record.instance_id, 1)
             table.add(record, held_until_ms)
             self._index_machine(instance, record.lease_id)
-            if instance.status != "up" and not is_serving(instance):  # the first test is only for speed
+            if not is_serving(instance):
                 self._restored_down.append(record)
         # Find inconsistencies here rather than through a KeyError in a later entry.
         if max(table.by_id, default=0) >= self.leases.next_id:

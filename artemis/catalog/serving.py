@@ -52,8 +52,7 @@ class Serving:
 
     def on_listed(self, record: Record, instance: Instance, state: State) -> None:
         """Note that a record has entered lookups. ``instance`` is ``record.instance``."""
-        # Every registration comes here, and the first test is four times as fast as the second.
-        if instance.status == "up" or is_serving(instance):
+        if is_serving(instance):
             for part in state.serving_parts:
                 part.on_serving(record.service_id)
         else:

@@ -10,7 +10,6 @@ import re
 from collections.abc import Iterator, Mapping
 from functools import cache
 from hashlib import blake2b
-from itertools import islice
 from operator import attrgetter
 
 from msgspec import Struct, msgpack
@@ -50,7 +49,7 @@ from artemis.common.sorted_names import common_prefix
 from artemis.coordination.primaries import ElectionObservation
 from artemis.keys.model import RECEIPTS, KeysChanged
 from artemis.keys.part import ForcedReleaseObservation
-from artemis.model import Instance, InstanceHealth, Record
+from artemis.model import Instance, InstanceHealth, Record, decode_instance
 from artemis.outages.dismissals import DismissalEventObservation
 from artemis.outages.losses import CrashObservation
 
@@ -64,6 +63,7 @@ ADDRESS_CHARACTERS_MAX = 260
 
 _WITHOUT_CAUSE: dict[str, InstanceEventName] = {"new": "registered", "change": "changed", "delete": "removed"}
 """Event names of changes that have no cause. Before log format 4, expiry and unregistration were not told apart."""
+_NOT_LISTED_METADATA = INTERNAL_METADATA | {*PUBLIC_METADATA}
 _PLAIN_FIELDS = ("ip", "port", "status", "zone_id", "group_id", "machine_name", "protocol")
 _URL_FIELDS = ("url", "health_check_url")
 _shown_fields = attrgetter(*_PLAIN_FIELDS, *_URL_FIELDS)
@@ -99,49 +99,51 @@ NO_CONTEXT = ChangeContext()
 
 def instance_row(change: InstanceChange, offset_ms: int, context: ChangeContext = NO_CONTEXT) -> Row:
     """The event for a change of an instance. ``offset_ms``: the wall clock minus the lease clock."""
-    former, stored = context.former, context.stored
-    encoded = change.encoded if stored is None else stored.encoded
-    instance = change.instance if stored is None else stored.instance
-    name = change.because or _WITHOUT_CAUSE[change.type]
-    detail = crashes.describe(change.crash) or _verdicts(change)
+    former, is_removal = context.former, change.removed
+    encoded = (context.stored or change).encoded
+    instance = decode_instance(encoded)
+    name, detail = _WITHOUT_CAUSE[change.type], None
+    if change.because is not None:
+        name, detail = change.because, crashes.describe(change.crash) or _verdicts(change)
 
     changes: list[FieldChange] = []
     is_own = change.source == "own"
-    left = public_addresses(instance) if is_own and change.removed else ()
+    left = public_addresses(instance) if is_removal and is_own else ()
     if former is not None and former.encoded != encoded:
-        before = former.instance
+        before = decode_instance(former.encoded)
         if _shown_fields(before) != _shown_fields(instance):
             changes += _field_changes(before, instance)
+            has_moved = (before.ip, before.port, before.url) != (instance.ip, instance.port, instance.url)
+            if has_moved and is_own and not is_removal:
+                left = tuple(sorted({*public_addresses(before)} - {*public_addresses(instance)}))
+            # A registration with another address restarts the checks, which the change reports as their failure.
+            if has_moved and name in ("check-failed", "check-passed"):
+                name, detail = "replaced", f"was {_endpoint(before)}, is {_endpoint(instance)}; {detail or 'no checks'}"
         if before.metadata != instance.metadata:
             changes += _metadata_changes(before.metadata or {}, instance.metadata or {})
-        # A registration with another address restarts the checks, which the change reports as their failure.
-        has_moved = (before.ip, before.port, before.url) != (instance.ip, instance.port, instance.url)
-        if has_moved and is_own and not change.removed:
-            left = tuple(sorted({*public_addresses(before)} - {*public_addresses(instance)}))
-        if has_moved and name in ("check-failed", "check-passed"):
-            name, detail = "replaced", f"was {_endpoint(before)}, is {_endpoint(instance)}; {detail or 'no checks'}"
-    if former is not None and not change.removed and _verdict(former.health) != _verdict(change.health):
-        changes.append(FieldChange("health", _verdict(former.health), _verdict(change.health)))
+    if former is not None and former.health is not change.health and not is_removal:
+        old, new = _verdict(former.health), _verdict(change.health)
+        if old != new:
+            changes.append(FieldChange("health", old, new))
 
-    is_minor = not context.alters_serving and not change.removed
     flags = _instance_flags(
         change.source == "import",
         context.action is not None,
-        is_minor,
+        not (context.alters_serving or is_removal),
         context.begins_outage,
-        bool(context.deleted_token),
-        bool(left),
+        context.deleted_token is not None,
+        left != (),
     )
     # Nobody registers a permanent instance again by itself, so its removal has all that is needed to reach it.
-    needs_url = not instance.ip or (change.removed and former is not None and former.permanent)
+    needs_url = not instance.ip or (is_removal and former is not None and former.permanent)
     event = InstanceEvent(
-        event=name,
-        region_id=instance.region_id,
-        zone_id=instance.zone_id,
-        service_id=instance.service_id,
-        instance_id=instance.instance_id,
-        ip=instance.ip,
-        address=change.address,
+        name,
+        instance.region_id,
+        instance.zone_id,
+        instance.service_id,
+        instance.instance_id,
+        instance.ip,
+        change.address,
         in_traffic=change.listed,
         port=instance.port or None,
         serving=context.serving,
@@ -356,15 +358,16 @@ def _field_changes(before: Instance, after: Instance) -> Iterator[FieldChange]:
             yield _url_change(field, public_url(old), public_url(new))
 
 
-def _metadata_changes(before: Mapping[str, str | None], after: Mapping[str, str | None]) -> Iterator[FieldChange]:
+def _metadata_changes(before: Mapping[str, str | None], after: Mapping[str, str | None]) -> list[FieldChange]:
+    changes = []
     for name in PUBLIC_METADATA:
-        if before.get(name) != after.get(name):
-            yield FieldChange(f"metadata.{name}", _clipped(before.get(name)), _clipped(after.get(name)))
-    changed = {name for name, _ in before.items() ^ after.items()} - INTERNAL_METADATA - {*PUBLIC_METADATA}
-    for name in islice(sorted(changed), METADATA_CHANGES_MAX):
-        yield FieldChange(f"metadata.{_clipped(name) or ''}")
-    if len(changed) > METADATA_CHANGES_MAX:
-        yield FieldChange(f"{len(changed) - METADATA_CHANGES_MAX} more metadata entries")
+        if (old := before.get(name)) != (new := after.get(name)):
+            changes.append(FieldChange(f"metadata.{name}", _clipped(old), _clipped(new)))
+    if others := dict(before.items() ^ after.items()).keys() - _NOT_LISTED_METADATA:
+        changes += [FieldChange(f"metadata.{_clipped(name) or ''}") for name in sorted(others)[:METADATA_CHANGES_MAX]]
+        if len(others) > METADATA_CHANGES_MAX:
+            changes.append(FieldChange(f"{len(others) - METADATA_CHANGES_MAX} more metadata entries"))
+    return changes
 
 
 def _token_values(token: ExtendedToken | None) -> dict[str, str | None]:
