@@ -120,10 +120,13 @@ def lookup(level: Consistency, size: int) -> Workload:
 
 
 def new_lookup(level: Consistency, size: int) -> Workload:
-    """Lookups that differ in an ignored field, so that none repeats an earlier one."""
+    """Lookups that differ in an ignored field, so that none repeats an earlier one.
+
+    The field is part of the schema. An unknown one would need the lenient parser, which real clients do not.
+    """
     repeated = lookup(level, size)
-    field = f'{{"serial":"{UNIQUE}",'.encode()
-    return replace(repeated, bodies=[field + body.removeprefix(b"{") for body in repeated.bodies])
+    field = f'"zoneId":"{UNIQUE}","serviceId"'.encode()
+    return replace(repeated, bodies=[body.replace(b'"serviceId"', field) for body in repeated.bodies])
 
 
 def heartbeat(size: int, batch: int) -> Workload:

@@ -49,6 +49,7 @@ LISTS = (
     "machines",
     "machines?sort=name",
     "checks",
+    "checks?verdict=passing",
 )
 
 Step = tuple[str, Callable[[], object]]
