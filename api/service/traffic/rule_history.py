@@ -17,7 +17,13 @@ from dataclasses import dataclass, field
 
 from artemis.api.service.slicing import slices
 from artemis.api.service.traffic.rollbacks import Rollbacks
-from artemis.api.service.traffic.rule_weights import Split, Weights, released_weights, weights_of_names
+from artemis.api.service.traffic.rule_weights import (
+    Split,
+    Weights,
+    of_groups_with_shares,
+    released_weights,
+    weights_of_names,
+)
 from artemis.model import canonical
 from artemis.registry import Registry
 from artemis.traffic.model import (
@@ -124,7 +130,7 @@ class _Replay:
     def __init__(self, rule: RouteRule) -> None:
         self._rule = rule
         self._links = {link.group for link in rule.links}
-        self._current = Split(released_weights(rule), by_name=canonical(rule.name) == CANARY)
+        self._current = Split(of_groups_with_shares(released_weights(rule)), by_name=canonical(rule.name) == CANARY)
         self._weights = _LinkWeights(rule)
         self._previous: Weights = {}
         self._last_shares: dict[str, LastShare] = {}
@@ -185,12 +191,12 @@ class _Replay:
         if weights is None:
             return
         self._release_count += 1
-        sums = +weights_of_names(weights)
+        # A rule can have hundreds of groups without a share, and the log as many releases.
+        weights = of_groups_with_shares(weights)
+        sums = weights_of_names(weights)
         self._last_shares |= {name: LastShare(self._release_count, weight) for name, weight in sums.items()}
         if not self._current.is_same_as(Split(weights, self._current.by_name)):
-            self._previous = {
-                key: weight for key, weight in weights.items() if key.name.strip() in sums
-            } or self._previous
+            self._previous = weights or self._previous
             self._last_change = None
 
     def result(self, registry: Registry) -> RuleMemory:

@@ -14,7 +14,14 @@ from artemis import formats
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer
 from artemis.api.service.traffic.rollbacks import Rollbacks
 from artemis.api.service.traffic.rule_history import replay_memories
-from artemis.api.service.traffic.rule_weights import Split, nonzero, released_weights, staged_weights, weights_of_names
+from artemis.api.service.traffic.rule_weights import (
+    Split,
+    nonzero,
+    of_groups_with_shares,
+    released_weights,
+    staged_weights,
+    weights_of_names,
+)
 from artemis.model import canonical
 from artemis.registry import Registry
 from artemis.traffic.edits import Begin, Edit, End, PutLink, PutMemory, ReleaseLink
@@ -119,7 +126,7 @@ def _after_release(memory: RuleMemory, before: RouteRule, after: RouteRule, edit
     linked = {link.group.name.strip() for link in after.links}
     weighted = {key.name.strip() for key in nonzero(now.weights)}
     if sums:
-        previous = tuple((key, weight) for key, weight in was.weights.items() if key.name.strip() in sums)
+        previous = tuple(of_groups_with_shares(was.weights).items())
         memory = replace(memory, previous=previous, previous_by_name=was.by_name)
     return replace(
         memory,

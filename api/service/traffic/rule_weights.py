@@ -75,3 +75,9 @@ def weights_of_names(weights: Mapping[GroupKey, int]) -> Counter[str]:
 
 def nonzero(weights: Weights) -> Weights:
     return {key: weight for key, weight in weights.items() if weight}
+
+
+def of_groups_with_shares(weights: Weights) -> Weights:
+    """The weights of the groups that have a share, including their zones with the weight 0."""
+    names = {key.name.strip() for key, weight in weights.items() if weight}
+    return {key: weight for key, weight in weights.items() if key.name.strip() in names}

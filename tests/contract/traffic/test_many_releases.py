@@ -237,7 +237,8 @@ def test_releases_that_were_rolled_back_leave_their_rule():
     assert service.serving() == set()
 
 
-SHAPES = [(200, 8), pytest.param((30, 4), marks=pytest.mark.repetition)]
+SHAPES = [(200, 8), pytest.param((30, 12), marks=pytest.mark.repetition)]
+"""The length of a group's name, and its zones. With few zones, filling the rule takes hundreds of releases."""
 
 
 @pytest.mark.slow
