@@ -198,6 +198,9 @@ class _Replay:
         if not self._current.is_same_as(Split(weights, self._current.by_name)):
             self._previous = weights or self._previous
             self._last_change = None
+        elif self._last_change is not None:
+            # After another request for weights, undoing the last change no longer means undoing its rollback.
+            self._last_change.rolled_back &= release.rolled_back
 
     def result(self, registry: Registry) -> RuleMemory:
         change, withdrawn, resumed = self._last_change, list[str](), list[str]()

@@ -37,3 +37,18 @@ def test_a_rollout_continues_through_a_held_upgrade(rule, seed):
     old_logs.upgrade(linked.cluster)
     run.settle(linked)
     run.play(linked, 20)
+
+
+@pytest.mark.parametrize("log_format", [PREVIOUS_FORMAT, None])
+@pytest.mark.parametrize(("rolled_back", "returns"), [("v2", True), ("v2 v2", True), ("v2 v1 v2", False)])
+def test_a_rollback_is_undone_only_if_no_other_request_has_followed_it(log_format, rolled_back, returns):
+    linked = LinkedNode(settings=UNLIMITED, log_format=log_format)
+    run = Run(None, "canary", linked.api.post)
+    run.begin()
+    run.change("promote", "v3")
+    run.change("set", "v2", 10)
+    for group in rolled_back.split():
+        run.change("rollback", group)
+    run.change("undo")
+    run.check(linked)
+    assert ("v2" not in run.model.out) == returns
