@@ -222,7 +222,7 @@ def key_history(run, record):
 @compares("kv delete")
 def key_deletion(run, record):
     expected = [key for key in record.keys if key.startswith("config/")]
-    assert_same(json.loads(run("kv delete --prefix config/ --dry-run --json").out)["keys"], expected)
+    assert_same(json.loads(run("kv delete --prefix config/ --dry-run --force --json").out)["keys"], expected)
 
 
 def overwrite(run, record):
