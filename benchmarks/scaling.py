@@ -49,7 +49,7 @@ LISTS = (
     "machines",
     "machines?sort=name",
     "checks",
-    "checks?verdict=passing",
+    "checks?verdict=starting",
 )
 
 Step = tuple[str, Callable[[], object]]

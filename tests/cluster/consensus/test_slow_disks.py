@@ -12,7 +12,7 @@ from artemis.api.http.repeated_heartbeats import PACED_IDLE_S_MIN
 from benchmarks.registry_load import Artemis
 from benchmarks.slow_disk import INSTANCES, measure, slow_fsync
 from jepsen_lite.cluster import READY_S, Cluster
-from jepsen_lite.registry import evidence_of
+from jepsen_lite.registry import REGISTER, evidence_of, instance, instances_body
 from jepsen_lite.waiting import eventually_async, until
 from tests.cluster.calls import calls_on, checked, in_parallel, succeeded
 
@@ -90,8 +90,10 @@ async def test_a_stopping_leader_passes_over_a_follower_with_a_slow_disk(tmp_pat
             async with calls_on(cluster) as calls:
                 succeeded(await calls.register(leader, "orders", ["a"]))
                 until(lambda: 'artemis_finding{code="disk-slow"' in cluster.text(leader, "/metrics", READY_S))
-                # Without a lease the log stops growing, so that the slow follower can have all of it.
-                succeeded(await calls.unregister(leader, "orders", ["a"]))
+                # Without a lease the log stops growing, so that the slow follower can have all of it. Unregistering
+                # would keep the clock running, until the service's age is forgotten.
+                permanent = instances_body([{**instance("orders", "a"), "permanent": True}])
+                succeeded(await calls.request(leader, "POST", REGISTER, permanent))
             token = (cluster.data_dir(leader) / "admin-token").read_text().strip()
             cluster.credentials["authorization"] = f"Bearer {token}"
             until(lambda: cluster.text(leader, "/api/status/report", READY_S).count('"behind":0') == 3)

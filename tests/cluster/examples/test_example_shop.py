@@ -143,7 +143,7 @@ def test_no_order_fails_and_beat_never_runs_twice(cluster, shop):
         (canary,) = free_ports(1)
         artemis(shop, "canary", "set", "storefront", "next", "0", "--reason=test")
         shop.start_storefront(canary, SHOP_GROUP="next")
-        until(lambda: len(client.lookup("storefront").instances) == 3)
+        until(lambda: len(client.lookup("storefront", rule=None).instances) == 3)
         assert canary not in customers.ports("storefront")
         artemis(shop, "canary", "set", "storefront", "next", "10", "--reason=test")
         until(lambda: canary in customers.ports("storefront"))
