@@ -74,10 +74,12 @@ class Repeater:
             return
 
         make: Callable[[], Plan]
+        now = request.scope[CONNECTION].loop.time()
         rest_bytes = _PLAN_BYTES + len(plans.origin) + len(plans.request)
         if response.renewed is not None and not response.raw_headers:
             former = plans.find(plans.request)
             if isinstance(former, RepeatedHeartbeat) and former.leases == response.renewed:
+                former.answered_at = now
                 return  # the plan is still right, and a busy process should not make it again and again
             make = partial(self.heartbeats.plan, route, request, response, response.renewed)
         elif basis is not None and self.reads.may_plan(route, response, basis, principal):
@@ -90,7 +92,6 @@ class Repeater:
         else:
             return
         size = PlanSize(_head_bytes(request, plans.request), rest_bytes)
-        now = request.scope[CONNECTION].loop.time()
         if (table := plans.make_room(tables, sum(size), now, is_renewal=is_renewal)) is None:
             return
         plan = make()

@@ -106,6 +106,33 @@ async def test_repeats_that_fail_together_each_get_the_status_that_they_ask_for(
     await server.close()
 
 
+@virtual
+async def test_a_heartbeat_that_fell_back_to_its_handler_leaves_the_new_plan_to_the_next_one():
+    server, request = Server(), heartbeat("a")
+    connection = await server.connect(request, "a")
+    await server.commit(register(instance("orders", "a", port=81)))  # a new lease
+    handled = []
+    for _ in range(3):
+        cycle = connection.cycle
+        assert b'"success"' in await server.send(connection, request, IDLE_S)
+        handled.append(connection.cycle is not cycle)
+    assert handled == [True, True, False]
+    await server.close()
+
+
+@virtual
+async def test_a_plan_knows_of_a_renewal_that_its_handler_has_made():
+    """Otherwise the lease would seem about to expire, and the next heartbeat would not wait for the beat."""
+    server, request = Server(), heartbeat("a")
+    connection = await server.connect(request, "a")
+    plan = connection.plans.find(request)
+    with patch.object(type(plan), "start", return_value=False):
+        await server.send(connection, request, IDLE_S)
+    assert connection.plans.find(request) is plan
+    assert asyncio.get_running_loop().time() - plan.answered_at < IDLE_S / 2
+    await server.close()
+
+
 async def transcript(event, headers, fast_path):
     """What a client sees of four heartbeats, and the registry makes of them, with ``event`` after the first."""
     server = Server(fast_path=fast_path, rate_limits={"heartbeat": 3 if event.endswith("rate limit") else 1_000})
