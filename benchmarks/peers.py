@@ -135,9 +135,11 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     def in_page(self, page: str) -> str:
         """``page`` with the table. Raises ``ValueError`` if it has no markers.
 
-        It omits the CPU time of requests, which ``etcd-api`` and ``consul-api`` measure with less noise.
+        Of each operation it has only the throughput with ``CPU_AT`` connections. Latencies vary too much between runs,
+        and ``etcd-api`` and ``consul-api`` measure the CPU time with less noise.
         """
-        rows = [row for row in self.rows if row.name not in map(cpu_row, OPERATIONS)]
+        throughput = f": per s, {CPU_AT} connections"
+        rows = [row for row in self.rows if row.name.endswith(throughput) or not row.name.startswith((*OPERATIONS,))]
         return between(page, BEGIN, END, f"{msgspec.structs.replace(self, rows=rows).table()}\n")
 
 
