@@ -33,9 +33,9 @@ def new_lookup(number):
 REQUESTS = {
     "repeated lookup": (980, lambda _: LOOKUP),
     "repeated stale lookup": (823, lambda _: STALE_LOOKUP),
-    "new lookup": (2_849, new_lookup),
-    "repeated heartbeat": (4_049, lambda _: heartbeat("i0")),
-    "registration": (6_506, lambda number: heartbeat(f"new{number:03}").replace(b"heartbeat", b"register")),
+    "new lookup": (2_884, new_lookup),
+    "repeated heartbeat": (4_084, lambda _: heartbeat("i0")),
+    "registration": (6_541, lambda number: heartbeat(f"new{number:03}").replace(b"heartbeat", b"register")),
 }
 """The recorded count of each request, and a function from a serial number to its bytes."""
 
