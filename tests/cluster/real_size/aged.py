@@ -154,7 +154,7 @@ class Builder:
         drained = [(f"drained{n}", "a", f"10.2.{n // 250}.{n % 250}") for n in range(scale.rows)]
         self._add(drained, lease_ttl_ms=DAY_MS)
         self._pull_out(*({"ip": ip} for _, _, ip in drained))
-        self._register([("retired", "a", "10.3.0.1")])
+        self._register([("retired", "a", "10.3.0.1")], lease_ttl_ms=DAY_MS)
         record.ruled = {f"s{n}" for n in range(scale.rules)}
         groups = [{"group_id": name, "zone_id": "z1", "weight": 1} for name in "abc"]
         rule = {"rule": "colors", "groups": groups, "force": True, **BY}  # only the first group has instances
