@@ -135,8 +135,8 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     def in_page(self, page: str) -> str:
         """``page`` with the table. Raises ``ValueError`` if it has no markers.
 
-        Of each operation it has only the throughput with ``CPU_AT`` connections. Latencies vary too much between runs,
-        and ``etcd-api`` and ``consul-api`` measure the CPU time with less noise.
+        Of each operation it has only the throughput with ``CPU_AT`` connections. The samples here are not paired, so
+        the page takes the CPU time from ``etcd-api`` and ``consul-api``.
         """
         throughput = f": per s, {CPU_AT} connections"
         rows = [row for row in self.rows if row.name.endswith(throughput) or not row.name.startswith((*OPERATIONS,))]

@@ -64,6 +64,7 @@ ADDRESS_CHARACTERS_MAX = 260
 _WITHOUT_CAUSE: dict[str, InstanceEventName] = {"new": "registered", "change": "changed", "delete": "removed"}
 """Event names of changes that have no cause. Before log format 4, expiry and unregistration were not told apart."""
 _NOT_LISTED_METADATA = INTERNAL_METADATA | {*PUBLIC_METADATA}
+"""The metadata that events do not list by name alone: it is hidden, or shown with its values."""
 _PLAIN_FIELDS = ("ip", "port", "status", "zone_id", "group_id", "machine_name", "protocol")
 _URL_FIELDS = ("url", "health_check_url")
 _shown_fields = attrgetter(*_PLAIN_FIELDS, *_URL_FIELDS)
@@ -126,10 +127,11 @@ def instance_row(change: InstanceChange, offset_ms: int, context: ChangeContext 
         if old != new:
             changes.append(FieldChange("health", old, new))
 
+    is_minor = not context.alters_serving and not is_removal
     flags = _instance_flags(
         change.source == "import",
         context.action is not None,
-        not (context.alters_serving or is_removal),
+        is_minor,
         context.begins_outage,
         context.deleted_token is not None,
         left != (),
@@ -137,13 +139,13 @@ def instance_row(change: InstanceChange, offset_ms: int, context: ChangeContext 
     # Nobody registers a permanent instance again by itself, so its removal has all that is needed to reach it.
     needs_url = not instance.ip or (is_removal and former is not None and former.permanent)
     event = InstanceEvent(
-        name,
-        instance.region_id,
-        instance.zone_id,
-        instance.service_id,
-        instance.instance_id,
-        instance.ip,
-        change.address,
+        event=name,
+        region_id=instance.region_id,
+        zone_id=instance.zone_id,
+        service_id=instance.service_id,
+        instance_id=instance.instance_id,
+        ip=instance.ip,
+        address=change.address,
         in_traffic=change.listed,
         port=instance.port or None,
         serving=context.serving,

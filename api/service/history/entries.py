@@ -186,9 +186,9 @@ class BatchConversion:
         observed, session = step.observed, self._session
         self._work += len(observed.change.encoded) // INSTANCE_BYTES
         context = ChangeContext(
-            observed.former,
-            observed.stored,
-            session.serving[step.service_id],
+            former=observed.former,
+            stored=observed.stored,
+            serving=session.serving[step.service_id],
             alters_serving=step.delta != 0,
             begins_outage=step.begins_outage,
             action=None if action is None else action.id,
